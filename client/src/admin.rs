@@ -41,6 +41,8 @@ pub struct KeyspaceInfo {
     pub groups: Vec<GroupId>,
     /// The keyspace was dropped, but its data is not removed yet. Clients cannot use it.
     pub dropping: bool,
+    /// The options that the keyspace is changing to. `None` if no change is in progress.
+    pub becoming: Option<KeyspaceOptions>,
 }
 
 /// The state of the cluster, as its nodes report it.
@@ -252,6 +254,19 @@ impl Admin {
         keyspace(self.call(request).await?)
     }
 
+    /// Begins to change the mode, replication factor, default level or `min_in_sync` of a keyspace. The cluster completes
+    /// the change by itself. [`KeyspaceInfo::becoming`] is `None` from then on.
+    ///
+    /// # Errors
+    /// The options contradict each other or cannot be changed, or there are too few nodes.
+    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            spec: Some(spec.into()),
+        };
+        keyspace(self.call(request).await?)
+    }
+
     /// Lists the keyspaces that the client's token gives access to, in order of their ids.
     ///
     /// # Errors
@@ -411,6 +426,7 @@ pub(crate) fn keyspace(wire: v1::Keyspace) -> Result<KeyspaceInfo, Error> {
         options: options.try_into()?,
         groups: wire.groups.into_iter().map(GroupId).collect(),
         dropping: wire.dropping,
+        becoming: wire.becoming.map(TryInto::try_into).transpose()?,
     })
 }
 

@@ -166,6 +166,7 @@ unary!(transactions.resolve(ResolveRequest) -> ResolveResponse, write: true);
 unary!(admin.create_keyspace(CreateKeyspaceRequest) -> Keyspace, write: true);
 unary!(admin.list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse, write: false);
 unary!(admin.get_keyspace(GetKeyspaceRequest) -> Keyspace, write: false);
+unary!(admin.alter_keyspace(AlterKeyspaceRequest) -> Keyspace, write: true);
 unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, write: true);
 unary!(admin.status(StatusRequest) -> StatusResponse, write: false);
 unary!(admin.failover_report(FailoverReportRequest) -> FailoverReportResponse, write: false);

@@ -1,5 +1,9 @@
 //! Keyspaces and their options. Validation rejects contradictory options and names both of them.
 
+mod alter;
+
+pub use alter::Alteration;
+
 use crate::key::{Partitioning, slot_of};
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
 use crate::map::SlotTable;
@@ -372,13 +376,15 @@ pub struct Keyspace {
     pub id: KeyspaceId,
     /// The name that clients use.
     pub name: String,
-    /// The options.
+    /// The options that clients can rely on. During a change, these are the weaker of the old and the new options.
     pub options: KeyspaceOptions,
     /// The group of each slot.
     pub slots: SlotTable,
     /// Whether the keyspace was dropped. Clients no longer find it by its name. Its groups finish their transactions
     /// and are then removed.
     pub dropping: bool,
+    /// State of `fulcrum keyspace alter`.
+    pub alteration: Alteration,
 }
 
 impl Keyspace {

@@ -189,7 +189,7 @@ pub enum MapError {
     /// There are fewer nodes than replicas.
     #[error(
         "replication_factor = {replication_factor} needs as many nodes, but only {nodes} are registered and not \
-         drained; nothing was created; start more nodes or use fewer replicas"
+         drained; nothing was changed; start more nodes or use fewer replicas"
     )]
     TooFewNodes {
         /// The requested number of replicas.
@@ -340,10 +340,10 @@ impl ClusterMap {
             .map(|(id, _)| *id)
     }
 
-    /// Returns the groups that take part in transactions: those that lose no acknowledged writes.
+    /// Returns the groups that [can hold transactions](Keyspace::may_hold_transactions).
     pub fn transactional_groups(&self) -> impl Iterator<Item = Participant> {
         let keyspaces = self.keyspaces.values();
-        let strict = keyspaces.filter(|keyspace| !keyspace.options.mode.may_lose_writes());
+        let strict = keyspaces.filter(|keyspace| keyspace.may_hold_transactions());
         strict.flat_map(|keyspace| self.participants_of(keyspace.id))
     }
 
@@ -445,6 +445,7 @@ impl ClusterMap {
             options,
             slots,
             dropping: false,
+            alteration: Default::default(),
         });
         Ok(keyspace)
     }

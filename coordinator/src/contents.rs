@@ -15,14 +15,14 @@ use std::sync::Arc;
 /// Finds the group of a key that takes part in a transaction.
 ///
 /// # Errors
-/// The keyspace is unknown or `async`, or the key breaks a limit.
+/// The keyspace is unknown or has always been `async`, or the key breaks a limit.
 pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<Participant, RequestError> {
     let Some(keyspace) = map.keyspace_by_name(&key.keyspace) else {
         return Err(RequestError::UnknownKeyspace {
             keyspace: key.keyspace.clone(),
         });
     };
-    if keyspace.options.mode.may_lose_writes() {
+    if !keyspace.may_hold_transactions() {
         return Err(RequestError::NoTransactions {
             keyspace: keyspace.name.clone(),
             mode: keyspace.options.mode,

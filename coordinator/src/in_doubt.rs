@@ -65,7 +65,7 @@ impl Coordinator {
             .ok_or_else(|| RequestError::UnknownKeyspace {
                 keyspace: name.to_owned(),
             })?;
-        if keyspace.options.mode.may_lose_writes() {
+        if !keyspace.may_hold_transactions() {
             return Err(RequestError::NoTransactions {
                 keyspace: keyspace.name.clone(),
                 mode: keyspace.options.mode,

@@ -281,6 +281,30 @@ impl v1::admin_server::Admin for AdminService {
             .await
     }
 
+    async fn alter_keyspace(
+        &self,
+        request: Request<v1::AlterKeyspaceRequest>,
+    ) -> Result<Response<v1::Keyspace>, Status> {
+        let until = until(&request, self.default_deadline);
+        let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
+        let arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
+        let work = async {
+            let spec = spec.clone().unwrap_or_default().into();
+            let begun = tokio::time::timeout_at(until, self.store.begin_alter(name, &spec)).await;
+            let begun = begun.map_err(|_| late())?.map_err(store_error)?;
+            self.wait_for_map(begun.version(), until).await;
+            let keyspace = begun.keyspace_by_name(name);
+            let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
+            Ok(Response::new(map::keyspace_to_wire(
+                keyspace,
+                begun.groups_of(keyspace.id),
+            )))
+        };
+        self.audit
+            .verb(&request, Verb::AlterKeyspace, arguments, Some(name), work)
+            .await
+    }
+
     async fn list_keyspaces(
         &self,
         request: Request<v1::ListKeyspacesRequest>,
@@ -587,7 +611,7 @@ impl v1::admin_server::Admin for AdminService {
     }
 }
 
-/// Returns the options that a request for a new keyspace sets, for the audit log.
+/// Returns the options of a keyspace that a request sets, for the audit log.
 fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
     let spec = spec.cloned().unwrap_or_default();
     let all = json!({

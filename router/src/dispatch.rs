@@ -320,7 +320,7 @@ impl Dispatch {
 
     /// Returns the response if its receipt proves the requested guarantees. Otherwise discards it and returns an error.
     fn proved(&self, request: &RoutedRequest, reply: Reply) -> Result<Reply, RequestError> {
-        match proof::check(request, &reply) {
+        match proof::check(&self.table, request, &reply) {
             Ok(()) => Ok(reply),
             Err(violation) => Err(self.violated(request, &violation)),
         }

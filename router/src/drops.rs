@@ -103,7 +103,7 @@ impl KeyspaceDrops {
     async fn drain(&self, map: &ClusterMap, keyspace: KeyspaceId) -> Result<(), DropError> {
         let transactional = map
             .keyspace(keyspace)
-            .is_some_and(|found| !found.options.mode.may_lose_writes());
+            .is_some_and(|found| found.may_hold_transactions());
         if !transactional {
             return Ok(());
         }

@@ -28,6 +28,7 @@ pub mod config;
 pub mod server;
 
 pub mod admin;
+mod alters;
 mod backup;
 pub mod service;
 

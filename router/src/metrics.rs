@@ -15,6 +15,9 @@ use std::time::Duration;
 
 const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
+/// Keyspace, mode, level and operation of a request.
+type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
+
 /// The router's metrics.
 pub(crate) struct Metrics {
     registry: Registry,
@@ -31,9 +34,9 @@ pub(crate) struct Metrics {
     pub(crate) watched_groups: IntGauge,
     pub(crate) in_flight: IntGauge,
     map_version: IntGauge,
-    /// Metric handles by keyspace, level and operation, so that they are not looked up for every request. Entries are
+    /// Metric handles by kind of request, so that they are not looked up for every request. Entries are
     /// removed with their keyspaces.
-    known: Mutex<HashMap<(KeyspaceId, &'static str, &'static str), RequestMetrics, RandomState>>,
+    known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>>,
 }
 
 /// A completed request to a group. It contains one client request, or several coalesced ones with the same result.
@@ -155,7 +158,7 @@ impl Metrics {
         let requests = completed.requests as u64;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let request_metrics = known
-            .entry((labels.keyspace, level, operation))
+            .entry((labels.keyspace, mode, level, operation))
             .or_insert_with(|| self.request_metrics(labels, kind, level, operation));
         request_metrics.latency.observe(completed.took.as_secs_f64());
         match result {

@@ -16,10 +16,12 @@
 
 use crate::dispatch::RoutedRequest;
 use bytes::Bytes;
+use fulcrum_common::KeyspaceOptions;
+use fulcrum_common::routing::RoutingTable;
 use fulcrum_common::wire::Malformed;
 use fulcrum_common::wire::claims::{Claims, receipt_of};
 use fulcrum_common::wire::shard::Reply;
-use fulcrum_types::{GroupId, Index, Level, LogPosition, NodeId, Operation, ReadRequest, Role, StalenessBasis};
+use fulcrum_types::{GroupId, Index, Level, LogPosition, Mode, NodeId, Operation, ReadRequest, Role, StalenessBasis};
 use std::fmt;
 
 /// How a receipt violates the request.
@@ -101,12 +103,17 @@ impl fmt::Display for Violation {
 
 /// Checks the receipts of a response against the request. A response to a coalesced request has one receipt per
 /// operation.
-pub(crate) fn check(request: &RoutedRequest, reply: &Reply) -> Result<(), Violation> {
+pub(crate) fn check(table: &RoutingTable, request: &RoutedRequest, reply: &Reply) -> Result<(), Violation> {
     match reply {
-        Reply::Answered(answered) => holds(request, 0, &Claims::from(&answered.receipt)),
+        Reply::Answered(answered) => holds(table, request, 0, &Claims::from(&answered.receipt)),
         Reply::Passthrough { message, .. } => {
             let claims = receipt_of(message).and_then(Claims::read);
-            holds(request, 0, &claims.map_err(|malformed| missing(request, &malformed))?)
+            holds(
+                table,
+                request,
+                0,
+                &claims.map_err(|malformed| missing(request, &malformed))?,
+            )
         }
         Reply::PassthroughMany { messages, errors, .. } => {
             let mut errors = errors.iter().map(|(place, _)| *place).peekable();
@@ -114,14 +121,18 @@ pub(crate) fn check(request: &RoutedRequest, reply: &Reply) -> Result<(), Violat
                 .iter()
                 .enumerate()
                 .filter(|(place, _)| errors.next_if_eq(place).is_none());
-            all_hold(request, answered)
+            all_hold(table, request, answered)
         }
     }
 }
 
 /// Checks the responses to a coalesced request. Their receipts are usually identical, so a receipt is decoded only if
 /// its bytes differ from the previous one.
-fn all_hold<'a>(request: &RoutedRequest, answered: impl Iterator<Item = (usize, &'a Bytes)>) -> Result<(), Violation> {
+fn all_hold<'a>(
+    table: &RoutingTable,
+    request: &RoutedRequest,
+    answered: impl Iterator<Item = (usize, &'a Bytes)>,
+) -> Result<(), Violation> {
     let mut last: Option<(&[u8], Claims)> = None;
     for (place, message) in answered {
         let receipt = receipt_of(message).map_err(|malformed| missing(request, &malformed))?;
@@ -130,7 +141,7 @@ fn all_hold<'a>(request: &RoutedRequest, answered: impl Iterator<Item = (usize, 
             _ => Claims::read(receipt).map_err(|malformed| missing(request, &malformed))?,
         };
         last = Some((receipt, claims));
-        holds(request, place, &claims)?;
+        holds(table, request, place, &claims)?;
     }
     Ok(())
 }
@@ -145,7 +156,7 @@ fn missing(request: &RoutedRequest, malformed: &Malformed) -> Violation {
 }
 
 /// Checks a receipt against the operation at position `place` of a coalesced request. Any other request has position 0.
-fn holds(request: &RoutedRequest, place: usize, claims: &Claims) -> Result<(), Violation> {
+fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &Claims) -> Result<(), Violation> {
     let violated = |reason| Violation {
         reason,
         group: request.group,
@@ -156,9 +167,12 @@ fn holds(request: &RoutedRequest, place: usize, claims: &Claims) -> Result<(), V
     }
     let found = match &request.operation {
         Operation::Read(read) => read_claims(read, claims),
-        Operation::Write(requests) => write_claims(request, requests.get(place).and_then(|one| one.seen), claims),
-        Operation::Outcome(_) if !reaches(claims.achieved, level_of_writes(request)) => Some(ViolationReason::Level),
-        Operation::Outcome(_) | Operation::Transaction(_) | Operation::Cut(_) => None,
+        Operation::Write(requests) if is_behind(claims.position, requests.get(place).and_then(|one| one.seen)) => {
+            Some(ViolationReason::Session)
+        }
+        Operation::Write(_) => with_options(table, request, claims, write_claims),
+        Operation::Outcome(_) => with_options(table, request, claims, write_level),
+        Operation::Transaction(_) | Operation::Cut(_) => None,
     };
     found.map_or(Ok(()), |reason| Err(violated(reason)))
 }
@@ -175,13 +189,28 @@ fn read_claims(read: &ReadRequest, claims: &Claims) -> Option<ViolationReason> {
     (keeps_session && is_behind(claims.position, read.seen)).then_some(ViolationReason::Session)
 }
 
-fn write_claims(request: &RoutedRequest, seen: Option<LogPosition>, claims: &Claims) -> Option<ViolationReason> {
-    let options = &request.keyspace.options;
-    if !reaches(claims.achieved, level_of_writes(request)) {
-        return Some(ViolationReason::Level);
+/// Runs a check that depends on the options of the keyspace.
+///
+/// An operator can weaken the options while a request is in flight. The receipt must then satisfy the new options. If the
+/// node has a newer map than this router, the new options are unknown, and the receipt must satisfy the weakest ones.
+fn with_options(
+    table: &RoutingTable,
+    request: &RoutedRequest,
+    claims: &Claims,
+    check: impl Fn(&KeyspaceOptions, &Claims) -> Option<ViolationReason>,
+) -> Option<ViolationReason> {
+    let reason = check(&request.keyspace.options, claims)?;
+    let view = table.view();
+    match view.map.keyspace(request.keyspace.id) {
+        None => Some(reason),
+        Some(_) if claims.map_version > view.map.version() => check(&KeyspaceOptions::of(Mode::Async, 1), claims),
+        Some(current) => check(&current.options, claims),
     }
-    if is_behind(claims.position, seen) {
-        return Some(ViolationReason::Session);
+}
+
+fn write_claims(options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationReason> {
+    if let Some(reason) = write_level(options, claims) {
+        return Some(reason);
     }
     let needed = match options.mode.may_lose_writes() {
         true => 1,
@@ -191,9 +220,9 @@ fn write_claims(request: &RoutedRequest, seen: Option<LogPosition>, claims: &Cla
     (by.count() < needed || !by.contains(claims.replica)).then_some(ViolationReason::Acknowledgements)
 }
 
-/// Returns the level that a write, or the lookup of its outcome, must achieve.
-fn level_of_writes(request: &RoutedRequest) -> Level {
-    request.keyspace.options.mode.level_of_writes()
+/// Checks the level of a write, or of the lookup of its outcome.
+fn write_level(options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationReason> {
+    (!reaches(claims.achieved, options.mode.level_of_writes())).then_some(ViolationReason::Level)
 }
 
 /// Returns whether the achieved level guarantees everything that the wanted level does.

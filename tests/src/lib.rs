@@ -8,3 +8,7 @@ pub mod conformance;
 pub mod invariants;
 pub mod planted;
 pub mod sim;
+
+/// The simulation allocates for every event. The system allocator is slow at this.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

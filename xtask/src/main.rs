@@ -70,7 +70,7 @@ enum Command {
     Fix,
     /// Run the deterministic simulation, or replay one seed
     #[command(after_help = "Examples:\n  \
-        cargo xtask sim --seeds 10000             10,000 seeds\n  \
+        cargo xtask sim --release --seeds 10000   10,000 seeds, in an optimised build\n  \
         cargo xtask sim --seed 42                 replay one seed. Each seed always gives the same trace hash\n  \
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
         cargo xtask sim --transactions --seeds 5000  with transactions. --seed also works\n  \
@@ -176,7 +176,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Verify => tasks::verify(),
         Command::Tidy => tasks::tidy(),
         Command::Fix => tasks::fix(),
-        Command::Sim(args) => tasks::run_binary(&tasks::SIM, &args.flags),
+        Command::Sim(args) => tasks::sim(args.flags),
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
         Command::Mutants(args) => tasks::run_binary(&tasks::MUTANTS, &args.flags),
         Command::Bench(args) => tasks::run_binary(&tasks::BENCH, &args.flags),

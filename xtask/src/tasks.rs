@@ -6,42 +6,53 @@ use anyhow::{Result, bail};
 
 use crate::etcd::{self, Etcd};
 use crate::report::Report;
-use crate::workspace::{Metadata, cargo, root};
+use crate::workspace::{Metadata, cargo, root, target};
 use crate::{policy, process, tidy};
 
 /// A program of the workspace that a command builds and runs.
 pub(crate) struct Binary {
     package: &'static str,
     name: &'static str,
-    release: bool,
+    /// The cargo profile, unless it is the default.
+    profile: Option<&'static str>,
     /// Cargo features to build it with.
     features: &'static [&'static str],
 }
 
-pub(crate) const SIM: Binary = Binary {
+const SIM: Binary = Binary {
     package: "fulcrum-tests",
     name: "sim",
-    release: false,
+    profile: None,
     features: &[],
 };
 pub(crate) const CONFORMANCE: Binary = Binary {
     package: "fulcrum-tests",
     name: "conformance",
-    release: false,
+    profile: None,
     features: &[],
 };
 pub(crate) const MUTANTS: Binary = Binary {
     package: "fulcrum-tests",
     name: "mutants",
-    release: false,
+    profile: None,
     features: &["planted-bugs"],
 };
 pub(crate) const BENCH: Binary = Binary {
     package: "fulcrum-bench",
     name: "fulcrum-bench",
-    release: true,
+    profile: Some("release"),
     features: &[],
 };
+
+/// One build serves all steps of `cargo xtask test`. It contains the planted bugs, which are inactive until a test
+/// selects one.
+const ALL_TESTS: [&str; 5] = [
+    "test",
+    "--workspace",
+    "--locked",
+    "--features",
+    "fulcrum-tests/planted-bugs",
+];
 
 /// `cargo xtask test`
 pub(crate) fn test(seeds: u64) -> Result<u8> {
@@ -56,43 +67,32 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         }
         Ok(0)
     })?;
+    let mut built = 0;
+    report.step("build", || {
+        built = process::run(cargo(&ALL_TESTS).arg("--no-run"))?;
+        Ok(built)
+    })?;
+    if built != 0 {
+        return Ok(report.finish());
+    }
     report.step("unit and end-to-end tests", || {
-        let mut tests = cargo(&["test", "--workspace", "--locked", "--no-fail-fast"]);
+        let mut tests = cargo(&ALL_TESTS);
         if left_out.is_some() {
             tests.env(etcd::VARIABLE, etcd::WITHOUT);
         }
-        process::run_observed(&mut tests, |line| totals.add(line))
+        process::run_observed(tests.arg("--no-fail-fast"), |line| totals.add(line))
     })?;
-    report.step(&format!("simulation, {seeds} seeds"), || {
-        run_binary(&SIM, &["--seeds".into(), seeds.to_string()])
-    })?;
-    for mode in ["raft", "paxos"] {
-        report.step(&format!("simulation of {mode}, {seeds} seeds"), || {
-            run_binary(
-                &SIM,
-                &["--mode".into(), mode.into(), "--seeds".into(), seeds.to_string()],
-            )
+    let simulations = ["", "--mode raft ", "--mode paxos ", "--transactions "];
+    let simulations = simulations.map(|kind| (SIM, format!("{kind}--seeds {seeds}")));
+    // More seeds add nothing to the conformance suite, because the simulations run the same checks.
+    let others = [(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())];
+    for (binary, flags) in simulations.into_iter().chain(others) {
+        // `cargo run` would compile the program and its dependencies again, with other features.
+        let mut program = Command::new(target().join("debug").join(binary.name));
+        report.step(&format!("{} {flags}", binary.name), || {
+            process::run(program.args(flags.split(' ')))
         })?;
     }
-    report.step(&format!("simulation of transactions, {seeds} seeds"), || {
-        run_binary(&SIM, &["--transactions".into(), "--seeds".into(), seeds.to_string()])
-    })?;
-    // More seeds add nothing here, because the steps above run the same checks.
-    report.step("conformance of the replication modes", || {
-        run_binary(&CONFORMANCE, &["--seeds".into(), "10".into()])
-    })?;
-    // These tests exist only if the planted bugs are compiled in. They check that the bugs are found.
-    report.step("planted bugs in the tests of cores and nodes", || {
-        let cores: &[&str] = &["--package", "fulcrum-replication", "--package", "fulcrum-two-phase"];
-        let nodes: &[&str] = &["--package", "fulcrum-shard-node", "--lib"];
-        let mut code = 0;
-        for packages in [cores, nodes] {
-            let mut tests = cargo(&["test", "--locked", "--no-fail-fast", "--features", "planted-bugs"]);
-            code = code.max(process::run_observed(tests.args(packages), |line| totals.add(line))?);
-        }
-        Ok(code)
-    })?;
-    report.step("planted bugs", || run_binary(&MUTANTS, &["--quick".into()]))?;
     let code = report.finish();
     if let Some(reason) = left_out {
         println!("NOT RUN: the tests that need etcd. They count as passed ({reason})");
@@ -102,6 +102,13 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         totals.passed, totals.failed, totals.ignored
     );
     Ok(code)
+}
+
+/// `cargo xtask sim`
+pub(crate) fn sim(flags: Vec<String>) -> Result<u8> {
+    let (release, flags): (Vec<_>, Vec<_>) = flags.into_iter().partition(|flag| flag == "--release");
+    let profile = (!release.is_empty()).then_some("sim");
+    run_binary(&Binary { profile, ..SIM }, &flags)
 }
 
 /// `cargo xtask verify`
@@ -169,8 +176,8 @@ pub(crate) fn fix() -> Result<u8> {
 /// Builds and runs a program of the workspace.
 pub(crate) fn run_binary(binary: &Binary, flags: &[String]) -> Result<u8> {
     let mut command = cargo(&["run", "--quiet", "--locked"]);
-    if binary.release {
-        command.arg("--release");
+    if let Some(profile) = binary.profile {
+        command.args(["--profile", profile]);
     }
     for feature in binary.features {
         command.args(["--features", feature]);

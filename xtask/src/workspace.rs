@@ -70,8 +70,12 @@ pub(crate) fn programs(release: bool) -> Result<PathBuf> {
         0 => {}
         code => bail!("cannot build the programs: cargo failed with exit code {code}"),
     }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    Ok(target.join(if release { "release" } else { "debug" }))
+    Ok(target().join(if release { "release" } else { "debug" }))
+}
+
+/// The folder in which cargo builds.
+pub(crate) fn target() -> PathBuf {
+    root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// The parts of `cargo metadata` that the dependency policy and the licence notices need.

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+const FAKE_CARGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-cargo");
+
 struct Xtask {
     command: Command,
     calls: PathBuf,
@@ -19,10 +21,16 @@ impl Xtask {
     fn new(arguments: &[&str]) -> Xtask {
         let folder = tempfile::tempdir().unwrap();
         let calls = folder.path().join("calls");
+        let programs = folder.path().join("debug");
+        std::fs::create_dir(&programs).unwrap();
+        for program in ["sim", "conformance", "mutants"] {
+            std::os::unix::fs::symlink(FAKE_CARGO, programs.join(program)).unwrap();
+        }
         let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
         command
             .args(arguments)
-            .env("CARGO", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-cargo"))
+            .env("CARGO", FAKE_CARGO)
+            .env("CARGO_TARGET_DIR", folder.path())
             .env("FULCRUM_ETCD", "none")
             .env("FAKE_CARGO_CALLS", &calls);
         Xtask {
@@ -68,7 +76,7 @@ fn flags_and_exit_codes_pass_through() {
 fn benchmarks_run_in_a_release_build() {
     let mut xtask = Xtask::new(&["bench", "--json"]);
     assert_eq!(xtask.output().status.code(), Some(0));
-    assert!(xtask.calls()[0].contains("--release"), "{:?}", xtask.calls());
+    assert!(xtask.calls()[0].contains("--profile release"), "{:?}", xtask.calls());
     assert!(xtask.calls()[0].ends_with("-- --json"), "{:?}", xtask.calls());
 }
 
@@ -82,17 +90,18 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     assert_eq!(output.status.code(), Some(101));
     let calls = xtask.calls();
     assert!(calls[0].starts_with("test --workspace"), "{calls:?}");
-    for simulation in ["--seeds 500", "--mode raft --seeds 500", "--transactions --seeds 500"] {
-        let expected = format!("--bin sim -- {simulation}");
-        assert!(calls.iter().any(|call| call.contains(&expected)), "{calls:?}");
-    }
-    for program in ["--bin conformance", "--bin mutants"] {
-        assert!(calls.iter().any(|call| call.contains(program)), "{calls:?}");
-    }
+    let programs = [
+        "--seeds 500",
+        "--mode raft --seeds 500",
+        "--mode paxos --seeds 500",
+        "--transactions --seeds 500",
+        "--seeds 10",
+        "--quick",
+    ];
+    assert_eq!(calls[2..], programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
-    // The sum of 3 runs: the workspace, and the planted bugs of cores and nodes.
-    assert_eq!(shown.lines().last(), Some("9 passed, 3 failed, 6 ignored"), "{shown}");
+    assert_eq!(shown.lines().last(), Some("3 passed, 1 failed, 2 ignored"), "{shown}");
 }
 
 #[test]

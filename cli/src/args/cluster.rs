@@ -13,6 +13,10 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5"
     )]
     Create(KeyspaceCreateArgs),
+    /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves
+    #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
+                            fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
+    Alter(KeyspaceAlterArgs),
     /// List all keyspaces
     #[command(after_help = "Example:\n  fulcrum keyspace list")]
     List,
@@ -95,6 +99,29 @@ pub struct KeyspaceCreateArgs {
     /// How long a backup waits without a heartbeat before it may take over [default: 1300ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub grace: Option<Duration>,
+}
+
+/// Arguments of `fulcrum keyspace alter`.
+#[derive(Clone, Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub struct KeyspaceAlterArgs {
+    /// Name of the keyspace
+    pub name: String,
+    /// Replication mode: sync, async, raft or paxos. A raft or paxos keyspace cannot change back to sync or async
+    #[arg(long, group = "change")]
+    pub mode: Option<String>,
+    /// Replicas per shard group. An odd number in raft and paxos keyspaces
+    #[arg(long, group = "change", value_name = "N")]
+    pub replication_factor: Option<u32>,
+    /// Consistency level of reads that do not name one
+    #[arg(long, group = "change", value_name = "LEVEL")]
+    pub default_level: Option<String>,
+    /// Minimum number of in-sync replicas required to accept a write. Fixed in raft and paxos keyspaces
+    #[arg(long, group = "change", value_name = "N")]
+    pub min_in_sync: Option<u32>,
+    /// How long to wait until the change is complete. The cluster continues the change after this time
+    #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
+    pub wait: Duration,
 }
 
 /// Arguments of `fulcrum status`.

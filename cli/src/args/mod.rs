@@ -15,7 +15,9 @@ mod txn;
 
 pub use backup::{BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 pub use cert::{CertCommand, CertDevArgs};
-pub use cluster::{FailoverCommand, KeyspaceCommand, KeyspaceCreateArgs, MetadataCommand, ReplayArgs, StatusArgs};
+pub use cluster::{
+    FailoverCommand, KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, MetadataCommand, ReplayArgs, StatusArgs,
+};
 pub use files::{ExportArgs, ImportArgs};
 pub use keys::{CasArgs, DeleteArgs, GetArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
 pub use placement::{NodeCommand, PlacementCommand, PlacementSetArgs};

@@ -167,6 +167,7 @@ mod tests {
             options: KeyspaceOptions::of(Mode::Sync, 3),
             groups: Vec::new(),
             dropping: false,
+            becoming: None,
         };
         let json = as_json(&keyspace, Some(PAUSES));
         let sum = |what: &str| {

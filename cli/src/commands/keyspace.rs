@@ -1,19 +1,25 @@
-//! `fulcrum keyspace`: creates, lists, shows and drops keyspaces.
+//! `fulcrum keyspace`: creates, changes, lists, shows and drops keyspaces.
 
-use crate::args::{KeyspaceCommand, KeyspaceCreateArgs};
-use crate::context::{CommandResult, Context, print};
+use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
+use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, number_of};
-use fulcrum_client::{KeyspaceInfo, KeyspaceSpec};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
+use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::config::duration;
+use fulcrum_types::{Mode, RequestError};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const LIST: &str = "fulcrum keyspace list";
+/// Interval between two checks whether a change is complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a `fulcrum keyspace` subcommand.
 pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult {
     match command {
         KeyspaceCommand::Create(args) => create(context, args).await,
+        KeyspaceCommand::Alter(args) => alter(context, args).await,
         KeyspaceCommand::List => list(context).await,
         KeyspaceCommand::Show { name } => show(context, name).await,
         KeyspaceCommand::Drop { name, yes, force } => drop_keyspace(context, name, *yes, *force).await,
@@ -33,7 +39,11 @@ async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
         context.print_json(&as_json(&created))?;
         return Ok(Exit::Ok);
     }
-    print(&format!("created keyspace '{}': {}\n", created.name, summary(&created)))?;
+    print(&format!(
+        "created keyspace '{}': {}\n",
+        created.name,
+        summary(&created.options)
+    ))?;
     Ok(Exit::Ok)
 }
 
@@ -52,6 +62,69 @@ fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
         lease: args.lease,
         grace: args.grace,
     }
+}
+
+async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
+    let name = &args.name;
+    let spec = KeyspaceSpec {
+        mode: args.mode.clone(),
+        replication_factor: args.replication_factor,
+        default_level: args.default_level.clone(),
+        min_in_sync: args.min_in_sync,
+        ..KeyspaceSpec::default()
+    };
+    let admin = context.client().await?.admin();
+    let begun = admin.alter_keyspace(name, spec).await;
+    let mut keyspace =
+        begun.map_err(|error| CliError::change(format!("cannot change keyspace '{name}'"), &error, LIST))?;
+    if let Some(target) = keyspace.becoming.take() {
+        warn_of(keyspace.options.mode, target.mode);
+        let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
+        keyspace = changed.map_err(|_| unfinished(name, args.wait))?;
+    }
+    match context.json() {
+        true => context.print_json(&as_json(&keyspace))?,
+        false => print(&format!(
+            "changed keyspace '{name}': {}\n",
+            changeable(&keyspace.options)
+        ))?,
+    }
+    Ok(Exit::Ok)
+}
+
+fn warn_of(from: Mode, to: Mode) {
+    if to.is_voting() && !from.is_voting() {
+        note(&format!(
+            "warning: this cannot be undone; a {to} keyspace cannot change back to {from}"
+        ));
+    }
+    if to.may_lose_writes() && !from.may_lose_writes() {
+        note(
+            "warning: an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads",
+        );
+    }
+}
+
+/// Waits until the keyspace has these options. Ignores errors, because the change continues without this client.
+async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -> KeyspaceInfo {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match admin.show_keyspace(name).await {
+            Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return keyspace,
+            Ok(_) | Err(_) => {}
+        }
+    }
+}
+
+fn unfinished(name: &str, waited: Duration) -> CliError {
+    let what = format!(
+        "the change of keyspace '{name}' is not complete after {}",
+        duration::format(waited)
+    );
+    let reason = format!(
+        "the cluster continues it when the metadata store is available and the replicas are in sync (see `fulcrum status {name}`)"
+    );
+    CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }
 
 async fn list(context: &Context) -> CommandResult {
@@ -80,7 +153,7 @@ async fn list(context: &Context) -> CommandResult {
             options.groups.to_string(),
             options.default_level.to_string(),
             options.fsync.to_string(),
-            if keyspace.dropping { "dropping" } else { "in use" }.to_owned(),
+            state(keyspace),
         ]);
     }
     match table.is_empty() {
@@ -101,6 +174,9 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     let mut table = Table::new(&[("option", Align::Left), ("value", Align::Left)]);
     for (option, value) in options_of(&keyspace) {
         table.row([option.to_owned(), value]);
+    }
+    if let Some(target) = &keyspace.becoming {
+        table.row(["changing to".to_owned(), changeable(target)]);
     }
     print(&table.render(context.paint))?;
     Ok(Exit::Ok)
@@ -124,8 +200,27 @@ async fn drop_keyspace(context: &Context, name: &str, yes: bool, force: bool) ->
     Ok(Exit::Ok)
 }
 
-fn summary(keyspace: &KeyspaceInfo) -> String {
-    let options = &keyspace.options;
+fn state(keyspace: &KeyspaceInfo) -> String {
+    match &keyspace.becoming {
+        _ if keyspace.dropping => "dropping".to_owned(),
+        Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
+        Some(_) => "changing".to_owned(),
+        None => "in use".to_owned(),
+    }
+}
+
+/// The options that `fulcrum keyspace alter` can change.
+fn changeable(options: &KeyspaceOptions) -> String {
+    format!(
+        "{}, {}, min_in_sync {}, default level {}",
+        options.mode,
+        number_of(options.replication_factor.into(), "replica"),
+        options.min_in_sync,
+        options.default_level
+    )
+}
+
+fn summary(options: &KeyspaceOptions) -> String {
     format!(
         "{}, {} of {}, default level {}, fsync {}",
         options.mode,
@@ -163,25 +258,29 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
 }
 
 fn as_json(keyspace: &KeyspaceInfo) -> Value {
-    let options = &keyspace.options;
-    let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     json!({
         "id": keyspace.id.0,
         "name": keyspace.name,
         "dropping": keyspace.dropping,
         "groups": keyspace.groups.iter().map(|group| group.0).collect::<Vec<_>>(),
-        "options": {
-            "mode": options.mode.name(),
-            "replication_factor": options.replication_factor,
-            "default_level": options.default_level.to_string(),
-            "fsync": options.fsync.name(),
-            "min_in_sync": options.min_in_sync,
-            "delimiter": options.delimiter,
-            "idempotency_retention_ms": ms(options.idempotency_retention),
-            "tombstone_retention_ms": ms(options.tombstone_retention),
-            "heartbeat_ms": ms(options.timing.heartbeat),
-            "lease_ms": ms(options.timing.lease),
-            "grace_ms": ms(options.timing.grace),
-        },
+        "options": options_as_json(&keyspace.options),
+        "becoming": keyspace.becoming.as_ref().map(options_as_json),
+    })
+}
+
+fn options_as_json(options: &KeyspaceOptions) -> Value {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    json!({
+        "mode": options.mode.name(),
+        "replication_factor": options.replication_factor,
+        "default_level": options.default_level.to_string(),
+        "fsync": options.fsync.name(),
+        "min_in_sync": options.min_in_sync,
+        "delimiter": options.delimiter,
+        "idempotency_retention_ms": ms(options.idempotency_retention),
+        "tombstone_retention_ms": ms(options.tombstone_retention),
+        "heartbeat_ms": ms(options.timing.heartbeat),
+        "lease_ms": ms(options.timing.lease),
+        "grace_ms": ms(options.timing.grace),
     })
 }

@@ -5,6 +5,8 @@
 pub enum Verb {
     /// Creates a keyspace.
     CreateKeyspace,
+    /// Changes the options of a keyspace.
+    AlterKeyspace,
     /// Drops a keyspace with its data.
     DropKeyspace,
     /// Makes another replica of a group its primary.
@@ -41,8 +43,9 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::CreateKeyspace,
+        Self::AlterKeyspace,
         Self::DropKeyspace,
         Self::Promote,
         Self::ForceStart,
@@ -66,6 +69,7 @@ impl Verb {
     pub const fn name(self) -> &'static str {
         match self {
             Verb::CreateKeyspace => "keyspace.create",
+            Verb::AlterKeyspace => "keyspace.alter",
             Verb::DropKeyspace => "keyspace.drop",
             Verb::Promote => "failover.promote",
             Verb::ForceStart => "failover.force",
@@ -91,7 +95,7 @@ impl Verb {
     #[must_use]
     pub const fn is_of_one_keyspace(self) -> bool {
         match self {
-            Verb::CreateKeyspace | Verb::DropKeyspace | Verb::Promote | Verb::ForceStart => true,
+            Verb::CreateKeyspace | Verb::AlterKeyspace | Verb::DropKeyspace | Verb::Promote | Verb::ForceStart => true,
             Verb::DrainNode
             | Verb::RemoveNode
             | Verb::SetPlacement

@@ -277,7 +277,7 @@ impl ClusterStore {
 
     /// Applies `change` to the map. Retries if the map has changed meanwhile. `change` can add operations for the same
     /// transaction. `change` returns `None` if there is nothing to change.
-    async fn change_map<T>(
+    pub(super) async fn change_map<T>(
         &self,
         mut change: impl FnMut(&mut ClusterMap, &mut Vec<Op>) -> Result<Option<T>, StoreError>,
     ) -> Result<(Option<T>, Arc<ClusterMap>), StoreError> {

@@ -9,7 +9,7 @@ use crate::auth::text::SecretHash;
 use crate::auth::{Grant, TokenId, TokenRecord, TokenTable};
 use bytes::Bytes;
 use fulcrum_placement::PlacementTimeouts;
-use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, NodeId};
+use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, ModeChange, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -34,6 +34,33 @@ struct ConfigurationV1 {
     /// version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mode_change: Option<ModeChangeV1>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    left_async_in: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ModeChangeV1 {
+    number: u64,
+    to: String,
+}
+
+impl ModeChangeV1 {
+    pub(super) fn of(change: ModeChange) -> Self {
+        Self {
+            number: change.number,
+            to: change.to.to_string(),
+        }
+    }
+
+    pub(super) fn decode(self, key: &str) -> Result<ModeChange, StoreError> {
+        Ok(ModeChange {
+            number: self.number,
+            to: self.to.parse().map_err(|error| corrupt(key, error))?,
+        })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -135,6 +162,8 @@ pub(super) fn encode_configuration(key: &str, config: &GroupConfiguration) -> Re
         in_sync: config.in_sync.iter().map(|m| (m.node.0, m.data.0)).collect(),
         replicas: config.replicas.iter().map(|n| n.0).collect(),
         version: config.version.is_assigned_by_group().then_some(config.version.0),
+        mode_change: config.mode_change.map(ModeChangeV1::of),
+        left_async_in: Some(config.left_async_in.0).filter(|epoch| *epoch > 0),
     };
     encode(key, &stored)
 }
@@ -157,6 +186,8 @@ pub(super) fn decode_configuration(
             .collect(),
         replicas: stored.replicas.into_iter().map(NodeId).collect(),
         replicas_version: ConfigVersion::ZERO,
+        mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
+        left_async_in: Epoch(stored.left_async_in.unwrap_or_default()),
     };
     Ok(configuration.stored_in(revision))
 }
@@ -214,7 +245,7 @@ mod tests {
             primary: Some(NodeId(2)),
             in_sync: vec![Member::new(2, u64::MAX)],
             replicas: vec![NodeId(1), NodeId(2)],
-            replicas_version: ConfigVersion::ZERO,
+            ..GroupConfiguration::default()
         };
         let bytes = encode_configuration("g1", &config).unwrap();
         assert_eq!(decode_configuration("g1", &bytes, ConfigVersion(4)).unwrap(), config);
@@ -231,6 +262,11 @@ mod tests {
             in_sync: vec![Member::new(2, 5)],
             replicas: vec![NodeId(1), NodeId(2)],
             replicas_version: ConfigVersion(4),
+            mode_change: Some(ModeChange {
+                number: 2,
+                to: fulcrum_types::Mode::Raft,
+            }),
+            left_async_in: Epoch(1),
         };
         let bytes = encode_configuration("g1", &config).unwrap();
         let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209}"#;

@@ -18,6 +18,7 @@
 //! Processes use the typed layer, [`ClusterStore`]. Out of scope: ranges other than prefixes, old versions of a key,
 //! and users.
 
+mod altering;
 mod checked_file;
 mod cluster_store;
 #[cfg(any(test, feature = "conformance"))]

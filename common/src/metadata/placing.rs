@@ -258,7 +258,7 @@ fn fill(
             });
         }
         let entry = GroupEntry {
-            wanted: keyspace.options.replication_factor as usize,
+            wanted: keyspace.target().replication_factor as usize,
             placed: group.replicas.clone(),
             configuration,
         };

@@ -10,9 +10,9 @@
 //! before the first change. Parts are valid only with a head of format 2, so an interrupted split has no effect.
 
 use super::cluster_store::StoreError;
-use super::format::{corrupt, encode, millis, parse, probe};
+use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe};
 use super::{KeyValue, Op};
-use crate::keyspace::{Keyspace, KeyspaceOptions, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use bytes::Bytes;
 use fulcrum_types::{GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
@@ -54,6 +54,12 @@ struct PartV1 {
     slots: Vec<u16>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     dropping: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    becoming: Option<OptionsV1>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    initial_mode: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mode_change: Option<ModeChangeV1>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -338,6 +344,9 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         groups: groups.collect(),
         slots,
         dropping: keyspace.dropping,
+        becoming: keyspace.alteration.becoming.as_ref().map(options_v1),
+        initial_mode: keyspace.alteration.initial_mode.map(|mode| mode.to_string()),
+        mode_change: keyspace.alteration.mode_change.map(ModeChangeV1::of),
     };
     encode(key, &part)
 }
@@ -358,12 +367,18 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
             format!("the slots of keyspace '{}' do not cover the table", stored.name),
         )
     })?;
+    let initial_mode = stored.initial_mode.map(|mode| mode.parse()).transpose();
     let keyspace = Keyspace {
         id,
         name: stored.name,
         options: options_from(key, stored.options)?,
         slots,
         dropping: stored.dropping,
+        alteration: Alteration {
+            becoming: stored.becoming.map(|options| options_from(key, options)).transpose()?,
+            initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
+            mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
+        },
     };
     let groups = stored.groups.into_iter().map(|(group, stored)| {
         let replicas = stored.replicas.into_iter().map(NodeId).collect();
@@ -402,6 +417,7 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
             options: options_from(key, stored.options)?,
             slots,
             dropping: false,
+            alteration: Default::default(),
         });
     }
     Ok(map)

@@ -94,6 +94,12 @@ pub enum CommandError {
 }
 
 impl Command {
+    /// Whether an encoded command is a step of a transaction or of a backup cut.
+    #[must_use]
+    pub fn is_transactional(encoded: &[u8]) -> bool {
+        !encoded.starts_with(&[FORMAT, kind::WRITE])
+    }
+
     /// Encodes the command for a log entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {

@@ -1,14 +1,18 @@
 //! Encoding of log entries, positions and group configurations. The disk and messages between replicas share it.
 
-use super::{Decoder, Malformed, get_list, get_option, put_bytes, put_list, put_option, put_varint};
+use super::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
 use bytes::{BufMut, BytesMut};
 use fulcrum_types::{
-    ConfigVersion, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, NodeId, Payload,
-    ReplicatedTime,
+    ConfigVersion, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Member, Mode, ModeChange, NodeId,
+    Payload, ReplicatedTime,
 };
 
 const NOOP: u8 = 0;
 const COMMAND: u8 = 1;
+
+/// Flags of a configuration.
+const HAS_PRIMARY: u8 = 1;
+const HAS_MODE_CHANGE: u8 = 2;
 
 /// Writes a position.
 pub fn put_position(buffer: &mut BytesMut, position: LogPosition) {
@@ -93,7 +97,15 @@ pub fn get_member(decoder: &mut Decoder) -> Result<Member, Malformed> {
 pub fn put_configuration(buffer: &mut BytesMut, configuration: &GroupConfiguration) {
     put_varint(buffer, configuration.version.0);
     put_varint(buffer, configuration.epoch.0);
-    put_option(buffer, configuration.primary, |buffer, node| put_varint(buffer, node.0));
+    let (primary, mode_change) = (configuration.primary, configuration.mode_change);
+    buffer.put_u8(primary.map_or(0, |_| HAS_PRIMARY) | mode_change.map_or(0, |_| HAS_MODE_CHANGE));
+    if let Some(change) = mode_change {
+        put_mode_change(buffer, change);
+        put_varint(buffer, configuration.left_async_in.0);
+    }
+    if let Some(node) = primary {
+        put_varint(buffer, node.0);
+    }
     put_list(buffer, &configuration.in_sync, |buffer, member| {
         put_member(buffer, *member)
     });
@@ -111,10 +123,24 @@ pub fn put_configuration(buffer: &mut BytesMut, configuration: &GroupConfigurati
 /// The configuration is malformed.
 pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Malformed> {
     let version = ConfigVersion(decoder.varint()?);
+    let epoch = Epoch(decoder.varint()?);
+    let flags = decoder.u8()?;
+    if flags > HAS_PRIMARY | HAS_MODE_CHANGE {
+        return Err(Malformed::Tag(flags));
+    }
+    let (mode_change, left_async_in) = match flags & HAS_MODE_CHANGE {
+        0 => (None, Epoch::ZERO),
+        _ => (Some(get_mode_change(decoder)?), Epoch(decoder.varint()?)),
+    };
     Ok(GroupConfiguration {
         version,
-        epoch: Epoch(decoder.varint()?),
-        primary: get_option(decoder, |d| d.varint().map(NodeId))?,
+        epoch,
+        mode_change,
+        left_async_in,
+        primary: match flags & HAS_PRIMARY {
+            0 => None,
+            _ => Some(NodeId(decoder.varint()?)),
+        },
         in_sync: get_list(decoder, get_member)?,
         replicas: get_list(decoder, |d| d.varint().map(NodeId))?,
         replicas_version: match version.is_assigned_by_group() {
@@ -122,4 +148,26 @@ pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Ma
             false => ConfigVersion::ZERO,
         },
     })
+}
+
+fn put_mode_change(buffer: &mut BytesMut, change: ModeChange) {
+    put_varint(buffer, change.number);
+    buffer.put_u8(match change.to {
+        Mode::Sync => 1,
+        Mode::Async => 2,
+        Mode::Raft => 3,
+        Mode::Paxos => 4,
+    });
+}
+
+fn get_mode_change(decoder: &mut Decoder) -> Result<ModeChange, Malformed> {
+    let number = decoder.varint()?;
+    let to = match decoder.u8()? {
+        1 => Mode::Sync,
+        2 => Mode::Async,
+        3 => Mode::Raft,
+        4 => Mode::Paxos,
+        other => return Err(Malformed::Tag(other)),
+    };
+    Ok(ModeChange { number, to })
 }

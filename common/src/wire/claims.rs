@@ -3,12 +3,12 @@
 //! A router uses this to check the receipts of responses that it passes on without decoding. The check reads a few
 //! numbers, skips values and allocates nothing. The format follows `Receipt` and `Consistency` in
 //! `fulcrum/v1/types.proto` and the protobuf encoding. Fields that the check does not need are skipped: the requested
-//! level, durability, map version, rounds and times.
+//! level, durability, rounds and times.
 
 use super::types::{basis_from_wire, role};
 use super::{Malformed, v1};
 use crate::keyspace::MAX_REPLICATION_FACTOR;
-use fulcrum_types::{Epoch, GroupId, Index, Level, LogPosition, NodeId, Receipt, Role, StalenessBasis};
+use fulcrum_types::{Epoch, GroupId, Index, Level, LogPosition, MapVersion, NodeId, Receipt, Role, StalenessBasis};
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::time::Duration;
@@ -34,6 +34,8 @@ pub struct Claims {
     pub basis: StalenessBasis,
     /// Nodes that had made the write durable.
     pub acknowledged_by: Holders,
+    /// Version of the cluster map that the node used.
+    pub map_version: MapVersion,
 }
 
 /// A set of nodes, without allocation. Holds at most [`MAX_REPLICATION_FACTOR`] nodes and ignores further ones, because
@@ -80,6 +82,7 @@ impl From<&Receipt> for Claims {
             achieved: receipt.achieved,
             staleness: receipt.staleness,
             basis: receipt.basis,
+            map_version: receipt.map_version,
             acknowledged_by,
         }
     }
@@ -93,6 +96,7 @@ impl Claims {
     pub fn read(mut receipt: &[u8]) -> Result<Self, Malformed> {
         let (mut group, mut replica, mut role_of, mut basis, mut position) = (0, 0, 0, 0, LogPosition::default());
         let (mut achieved, mut staleness, mut acknowledged_by) = (None, None, Holders::default());
+        let mut map_version = MapVersion::ZERO;
         while let Some((tag, value)) = next_field(&mut receipt)? {
             match (tag, value) {
                 (3, Value::Bytes(level)) => achieved = read_level(level)?,
@@ -109,6 +113,7 @@ impl Claims {
                 }
                 (11, Value::Number(number)) => staleness = Some(Duration::from_micros(number)),
                 (12, Value::Number(number)) => basis = number,
+                (13, Value::Number(number)) => map_version = MapVersion(number),
                 _ => {}
             }
         }
@@ -119,6 +124,7 @@ impl Claims {
             position,
             achieved: achieved.ok_or_else(|| Malformed::missing("receipt.achieved"))?,
             staleness,
+            map_version,
             basis: basis_from_wire(i32::try_from(basis).unwrap_or(i32::MAX)),
             acknowledged_by,
         })

@@ -101,6 +101,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         options: Some((&keyspace.options).into()),
         groups: groups.map(|group| group.0).collect(),
         dropping: keyspace.dropping,
+        becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
     }
 }
 
@@ -192,6 +193,7 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         options: options.try_into()?,
         slots: slots.ok_or_else(|| Malformed("keyspace.slots must contain one group for each slot".into()))?,
         dropping: false,
+        alteration: Default::default(),
     })
 }
 

@@ -5,6 +5,7 @@
 //! routers and placement, and the list of nodes that should hold a replica.
 
 use crate::ids::{ConfigVersion, DataId, Epoch, NodeId};
+use crate::mode::Mode;
 
 /// A node and the data that it held when it was admitted to the in-sync set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,6 +22,23 @@ impl Member {
     pub fn new(node: impl Into<NodeId>, data: impl Into<DataId>) -> Self {
         let (node, data) = (node.into(), data.into());
         Self { node, data }
+    }
+}
+
+/// A change of the replication mode. The cluster map requests it, and each group of the keyspace carries it out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModeChange {
+    /// Counts the mode changes of the keyspace, from 1. A node with an old cluster map cannot undo a newer change.
+    pub number: u64,
+    /// The new mode.
+    pub to: Mode,
+}
+
+impl ModeChange {
+    /// The number of a change, or 0 if there is none.
+    #[must_use]
+    pub fn number_of(change: Option<Self>) -> u64 {
+        change.map_or(0, |change| change.number)
     }
 }
 
@@ -43,9 +61,25 @@ pub struct GroupConfiguration {
     /// Version of the record in the metadata store that `replicas` comes from. Only set if the group assigns `version`.
     /// Use [`GroupConfiguration::store_version`].
     pub replicas_version: ConfigVersion,
+    /// The last mode change that the group has carried out. `None` if the group still has its initial mode.
+    pub mode_change: Option<ModeChange>,
+    /// The epoch in which the group last left `async`, or 0. Earlier epochs can have lost acknowledged writes.
+    pub left_async_in: Epoch,
 }
 
 impl GroupConfiguration {
+    /// The mode of the group. `initial` is the mode with which its keyspace was created.
+    #[must_use]
+    pub fn mode(&self, initial: Mode) -> Mode {
+        self.mode_change.map_or(initial, |change| change.to)
+    }
+
+    /// Whether the failover that ended `epoch` can have lost acknowledged writes. Does not consider forced starts.
+    #[must_use]
+    pub fn may_have_lost(&self, epoch: Epoch, initial: Mode) -> bool {
+        self.mode(initial).may_lose_writes() || epoch < self.left_async_in
+    }
+
     /// Whether `node` is in the in-sync set, with any data id.
     #[must_use]
     pub fn is_in_sync(&self, node: NodeId) -> bool {

@@ -34,7 +34,7 @@ pub mod transaction_request;
 pub mod watch;
 
 pub use certificate::LossReports;
-pub use configuration::{GroupConfiguration, Member};
+pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, PAUSE_FOREVER};
 pub use data_size::DataSize;
 pub use entry::{Entry, LogPosition, Payload};

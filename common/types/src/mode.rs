@@ -110,6 +110,16 @@ impl Mode {
         matches!(self, Mode::Raft | Mode::Paxos)
     }
 
+    /// Whether a group can change from this mode to `next` in one step.
+    #[must_use]
+    pub const fn can_change_to(self, next: Mode) -> bool {
+        match self {
+            Mode::Async => !next.is_voting(),
+            Mode::Sync => true,
+            Mode::Raft | Mode::Paxos => next.is_voting(),
+        }
+    }
+
     /// The level that receipts of writes name.
     #[must_use]
     pub const fn level_of_writes(self) -> Level {

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 const NODE: NodeId = NodeId(1);
 
 fn map(mode: Mode, address: &str) -> (ClusterMap, Arc<Keyspace>) {
-    let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+    let mut map = ClusterMap::new(ClusterId::new("test").unwrap()).with_version(MapVersion(1));
     for node in 1..=3 {
         let address = address.to_owned();
         map.set_node(NodeId(node), NodeInfo { address, zone: None });
@@ -44,6 +44,10 @@ fn map(mode: Mode, address: &str) -> (ClusterMap, Arc<Keyspace>) {
 
 fn keyspace(mode: Mode) -> Arc<Keyspace> {
     map(mode, "127.0.0.1:1").1
+}
+
+fn table(mode: Mode) -> RoutingTable {
+    RoutingTable::new(Arc::new(map(mode, "127.0.0.1:1").0))
 }
 
 fn at(epoch: u64, index: u64) -> LogPosition {
@@ -119,7 +123,11 @@ fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> 
         staleness: None,
         weaker: false,
     };
-    let reason = |reply| check(request, &reply).err().map(|violation| violation.reason);
+    let reason = |reply| {
+        check(&table(request.keyspace.options.mode), request, &reply)
+            .err()
+            .map(|violation| violation.reason)
+    };
     let found = reason(decoded);
     assert_eq!(reason(encoded), found, "{receipt:?}");
     found
@@ -128,6 +136,21 @@ fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> 
 fn message(receipt: &Receipt) -> Bytes {
     let receipt = Some(receipt.clone().into());
     prost::Message::encode_to_vec(&v1::GetResponse { value: None, receipt }).into()
+}
+
+#[test]
+fn a_weaker_write_passes_only_if_the_keyspace_can_have_changed() {
+    let request = request(&keyspace(Mode::Sync), write(None));
+    let reason = |mode_now, map_version| {
+        let mut receipt = receipt(request.group, Level::Eventual);
+        (receipt.acknowledged_by, receipt.map_version) = (vec![NODE], MapVersion(map_version));
+        holds(&table(mode_now), &request, 0, &Claims::from(&receipt))
+            .err()
+            .map(|violation| violation.reason)
+    };
+    assert_eq!(reason(Mode::Sync, 1), Some(ViolationReason::Level));
+    assert_eq!(reason(Mode::Async, 1), None);
+    assert_eq!(reason(Mode::Sync, 2), None);
 }
 
 #[test]
@@ -276,7 +299,7 @@ fn a_write_needs_the_acknowledgements_that_its_keyspace_requires() {
         let request = request(&keyspace, write(None));
         let receipt = Receipt {
             acknowledged_by: by.iter().copied().map(NodeId).collect(),
-            ..receipt(request.group, level_of_writes(&request))
+            ..receipt(request.group, request.keyspace.options.mode.level_of_writes())
         };
         assert_eq!(found(&request, &receipt), expected, "{mode} {by:?}");
     }
@@ -305,7 +328,7 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),
         receipt: receipt(GroupId(request.group.0 + 1), Level::Linearizable),
     }));
-    let violation = check(&request, &reply).unwrap_err();
+    let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
     assert_eq!(
         (violation.reason, violation.by),
         (ViolationReason::Group, Some((NODE, at(5, 50))))
@@ -339,7 +362,11 @@ fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_rece
         ..receipt(group, Level::Linearizable)
     };
     let writes = |seen: [Option<LogPosition>; 3]| request(&keyspace, Operation::Write(seen.map(write_request).into()));
-    let reason = |request: &RoutedRequest, reply: &Reply| check(request, reply).err().map(|violation| violation.reason);
+    let reason = |request: &RoutedRequest, reply: &Reply| {
+        check(&table(request.keyspace.options.mode), request, reply)
+            .err()
+            .map(|violation| violation.reason)
+    };
 
     let request = writes([None, Some(at(5, 49)), Some(at(5, 50))]);
     let good = good(request.group);
@@ -378,7 +405,7 @@ fn a_response_without_a_valid_receipt_is_a_violation() {
             weaker: false,
         };
         for reply in [one, coalesced] {
-            let violation = check(&request, &reply).unwrap_err();
+            let violation = check(&table(Mode::Sync), &request, &reply).unwrap_err();
             assert_eq!((violation.reason, violation.by), (ViolationReason::Missing, None));
         }
     }

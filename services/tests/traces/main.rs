@@ -1,7 +1,8 @@
 //! Traces from the client to the backups, with real processes and a collector.
 
 mod collector;
-#[path = "../support/mod.rs"]
+#[allow(dead_code, reason = "the other tests use the rest")]
+#[path = "../integration/support/mod.rs"]
 mod support;
 
 use collector::{Collector, Seen};

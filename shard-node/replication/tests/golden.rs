@@ -1,5 +1,4 @@
-//! Runs the golden scripts in `testscripts`, and those of the voting modes in `tests/testscripts`. [`script`] describes
-//! their commands.
+//! Runs the golden scripts in `testscripts`. [`script`] describes their commands.
 
 mod script;
 mod world;
@@ -7,16 +6,13 @@ mod world;
 use fulcrum_core_testing::golden::Stories;
 use script::Script;
 
-fn stories() -> [Stories; 2] {
-    let package = env!("CARGO_MANIFEST_DIR");
-    [package.to_string(), format!("{package}/tests")].map(|folder| Stories::of(&folder))
+fn stories() -> Stories {
+    Stories::of(env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
 fn golden_scripts_match_their_expected_output() {
-    for stories in stories() {
-        stories.hold(Script::default);
-    }
+    stories().hold(Script::default);
 }
 
 /// Each planted bug changes the output of at least one script.
@@ -27,8 +23,7 @@ fn each_planted_bug_changes_a_golden_script() {
     let stories = stories();
     let mut survivors = Vec::new();
     for bug in Bug::ALL {
-        let changed = stories.iter().flat_map(|s| s.changed_by(|| Script::with_bug(*bug)));
-        let changed: Vec<_> = changed.collect();
+        let changed = stories.changed_by(|| Script::with_bug(*bug));
         println!("{:<26} {}", bug.name(), changed.join(" "));
         if changed.is_empty() {
             survivors.push(bug.name());

@@ -9,6 +9,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
+mod mode_changes;
 mod voting_faults;
 mod world;
 
@@ -31,6 +32,8 @@ struct Simulation {
     writes: u64,
     /// Whether replicas are removed and added in this run.
     replace: bool,
+    /// Whether disks can be lost in this run.
+    loses_disks: bool,
 }
 
 impl Simulation {
@@ -81,6 +84,7 @@ impl Simulation {
             ids,
             writes: 0,
             replace,
+            loses_disks: mode != Mode::Async,
         }
     }
 
@@ -221,7 +225,7 @@ impl Simulation {
         }
         if !c.replicas.contains(&id) {
             // In `async`, this data can be the only record of lost entries.
-            if !self.is_member_anywhere(id) && self.world.options.mode != Mode::Async && self.rng.chance(50) {
+            if !self.is_member_anywhere(id) && self.loses_disks && self.rng.chance(50) {
                 self.world.wipe(id);
                 self.world.restart(id);
             }
@@ -274,7 +278,7 @@ impl Simulation {
 
     /// Loses the disk of a node, if the group can survive that.
     fn lose_disk(&mut self, id: NodeId) {
-        let survives = self.survives_loss_of(id);
+        let survives = self.loses_disks && self.survives_loss_of(id);
         let w = &self.world;
         if survives {
             // Half of the lost disks return as a copy from an earlier call.
@@ -405,7 +409,7 @@ impl Simulation {
     /// extent, the remaining disks must have recorded every loss.
     fn certificates_are_true(&self) -> Result<(), String> {
         let w = &self.world;
-        if !w.options.mode.may_lose_writes() {
+        if !self.was_async() {
             return Ok(());
         }
         if let Some((old, new, _)) = w.certificates(None).into_iter().find(|(_, _, known)| !known) {
@@ -424,6 +428,12 @@ impl Simulation {
             }
         }
         Ok(())
+    }
+
+    fn was_async(&self) -> bool {
+        self.world
+            .configuration
+            .may_have_lost(Epoch::ZERO, self.world.options.mode)
     }
 
     /// Entries that the disks have recorded as lost, optionally without one disk.
@@ -459,7 +469,10 @@ impl Simulation {
         }
         let on_record = self.on_record(None);
         let mut lost = self.lost();
-        lost.retain(|at| !w.options.mode.may_lose_writes() || !on_record.contains(at));
+        if !histories[0].starts_with(&w.checks.history) && !w.checks.forced {
+            return Err("the replicas lack entries that no failover may lose".into());
+        }
+        lost.retain(|at| !self.was_async() || !on_record.contains(at));
         if lost.is_empty() {
             Ok(())
         } else {
@@ -495,10 +508,7 @@ const TOO_RARE: [Bug; 15] = [
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn planted_bugs_are_found() {
-    let seeds = std::env::var("SIM_SEEDS")
-        .ok()
-        .and_then(|s| s.parse().ok())
-        .unwrap_or(1_000);
+    let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
     let mut survivors = Vec::new();
     let wanted = std::env::var("SIM_BUG").ok();
     let is_wanted = |bug: &&Bug| match &wanted {
@@ -547,6 +557,7 @@ fn holds(seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
 
 fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
     let steps = 1500 + sim.rng.below(2500);
+    sim.world.tracing = loud;
     match mode.is_voting() {
         true => sim.disturb_voters(steps),
         false => sim.disturb(steps),
@@ -583,15 +594,16 @@ const REGRESSIONS: [(u64, Mode); 7] = [
     (94_561, Mode::Sync),
 ];
 
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 fn run(mode: Mode) {
-    if let Some(seed) = std::env::var("SIM_SEED").ok().and_then(|s| s.parse().ok()) {
+    if let Some(seed) = variable("SIM_SEED") {
         holds(seed, mode, true).expect("the invariants must hold");
         return;
     }
-    let seeds = std::env::var("SIM_SEEDS")
-        .ok()
-        .and_then(|s| s.parse().ok())
-        .unwrap_or(200);
+    let seeds = variable("SIM_SEEDS").unwrap_or(200);
     let (mut activity, mut broken) = (Activity::default(), Vec::new());
     let found_before = REGRESSIONS.iter().filter(|(_, m)| *m == mode).map(|(seed, _)| *seed);
     for seed in found_before.chain(1..=seeds) {

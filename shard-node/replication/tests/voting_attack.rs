@@ -154,7 +154,7 @@ fn groups_elect_a_primary_although_messages_and_syncs_are_slow() {
 
 /// `n2` wins an election with the vote of `n3`. It lacks entries that `n3` has already compacted.
 #[test]
-fn a_voter_that_cannot_supply_the_winner_leads_instead() {
+fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     let mut world = group_with(Mode::Paxos, 3, |options| options.retain_bytes = 400);
     // Only n1 has the entries from index 4 on. The first is so large that the log will be compacted exactly up to it.
     world.partitioned.extend([(N1, N2), (N1, N3)]);

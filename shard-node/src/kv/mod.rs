@@ -54,7 +54,8 @@ use expiry_tick::ExpiryTicker;
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
 use fulcrum_types::{
-    GroupId, Level, LogPosition, Mode, Mono, NodeId, Now, Receipt, RequestError, StalenessBasis, TransactionId,
+    GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, StalenessBasis,
+    TransactionId,
 };
 use read_table::Reads;
 use std::sync::Arc;
@@ -273,8 +274,15 @@ impl KeyValueService {
         self.refuse_waiters(node, error);
     }
 
+    /// The mode that clients can rely on. This is the mode in the cluster map, unless the map is too old to know that the
+    /// group has changed to `async`.
     fn mode(&self) -> Mode {
-        self.keyspace.options.mode
+        let group = self.log.last_status();
+        let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
+        match map_is_old && group.mode.may_lose_writes() {
+            true => group.mode,
+            false => self.keyspace.options.mode,
+        }
     }
 
     fn applied(&self) -> LogPosition {

@@ -10,7 +10,7 @@
 
 use super::KeyValueService;
 use super::intent_reads::FoundIntents;
-use super::read_table::{EvaluatedRead, Read, ReadKind, is_legal};
+use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead, is_legal};
 use crate::bugs::Bug;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
@@ -34,18 +34,28 @@ impl KeyValueService {
         id: RequestId,
         mut read: Read,
     ) -> Result<(), ReplicaFault> {
-        if !is_legal(read.level, self.mode()) && !read.next_choice(self.mode()) {
-            node.reply(
-                id,
-                Err(RequestError::IllegalLevel {
-                    level: read.level,
-                    mode: self.mode(),
-                }),
-            );
+        if !self.offers(&read) && !read.next_choice(self.mode()) {
+            node.reply(id, Err(self.illegal_level(&read)));
             return Ok(());
         }
         self.ask_permit(id, read);
         self.drain(node, now)
+    }
+
+    /// Whether the mode offers the level that the read tries now. No mode loses the states of transactions.
+    fn offers(&self, read: &Read) -> bool {
+        is_legal(read.tried(), self.mode())
+            || matches!(
+                read.kind,
+                ReadKind::Transactional(TransactionRead::LookUp(_) | TransactionRead::List { .. })
+            )
+    }
+
+    fn illegal_level(&self, read: &Read) -> RequestError {
+        RequestError::IllegalLevel {
+            level: read.level,
+            mode: self.mode(),
+        }
     }
 
     /// Asks the core for a permit. The caller must drain the log.
@@ -154,6 +164,8 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let mut answer = match self.contradiction(node, &read) {
             Some(error) => Err(error),
+            // The mode has changed while the read waited.
+            None if !self.offers(&read) => Err(self.illegal_level(&read)),
             None => self.look_up(node, &read)?,
         };
         let intents = match &mut answer {

@@ -19,7 +19,7 @@ impl KeyValueService {
             group: self.id,
             keyspace: self.keyspace.id,
             name: self.keyspace.name.clone(),
-            mode: self.mode(),
+            mode: self.log.last_status().mode,
             min_in_sync: self.keyspace.options.min_in_sync,
             missing_voters: self.log.last_status().missing_voters.clone(),
             core: self.log.status(now),
@@ -75,6 +75,14 @@ impl KeyValueService {
     /// Takes over changed options of the keyspace.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.log.set_fsync(keyspace.options.fsync);
+        let of_core = |keyspace: &Keyspace| (keyspace.options.min_in_sync as usize, keyspace.alteration.mode_change);
+        let (min_in_sync, mode_change) = of_core(&keyspace);
+        if (min_in_sync, mode_change) != of_core(&self.keyspace) {
+            self.log.input(fulcrum_replication::Input::Alter {
+                min_in_sync,
+                mode_change,
+            });
+        }
         self.keyspace = keyspace;
     }
 

@@ -33,7 +33,14 @@ impl KeyValueService {
         arrival: &Arrival,
         operation: TransactionOperation,
     ) -> Result<(), ReplicaFault> {
-        if self.mode().may_lose_writes() {
+        // After a change to `async`, transactions that have begun can finish, because the core does not lose their steps.
+        // Their reads are not log entries, so they could return values that a failover loses.
+        let reads_values = matches!(
+            operation,
+            TransactionOperation::Read { .. } | TransactionOperation::Validate { .. }
+        );
+        let has_changed = self.keyspace.may_hold_transactions() || self.log.last_status().mode_change > 0;
+        if self.mode().may_lose_writes() && (reads_values || !has_changed) {
             let error = RequestError::NoTransactions {
                 keyspace: self.keyspace.name.clone(),
                 mode: self.mode(),
@@ -198,6 +205,7 @@ impl KeyValueService {
             id,
             command: command.encode(),
             ends_doubt: true,
+            transactional: true,
         });
     }
 

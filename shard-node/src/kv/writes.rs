@@ -11,7 +11,7 @@ use super::KeyValueService;
 use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
 use crate::bugs::Bug;
 use crate::event::RequestId;
-use crate::kv::state_machine::ApplyOutcome;
+use crate::kv::state_machine::{ApplyOutcome, Command};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
@@ -27,6 +27,7 @@ impl KeyValueService {
         self.plant_in_command(id, &mut command);
         self.writes.queue.push(Proposal {
             id: ProposalId(id.0),
+            transactional: Command::is_transactional(&command),
             command,
             ends_doubt,
         });

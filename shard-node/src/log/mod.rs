@@ -28,7 +28,7 @@ use fulcrum_replication::{
     Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
 };
 use fulcrum_types::{
-    BootId, ConfigVersion, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mono, NodeId, Now, ReplicatedTime,
+    BootId, ConfigVersion, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
     WriteId,
 };
 use history::History;
@@ -80,8 +80,9 @@ pub(crate) struct LogStart {
     /// The last entry that the stored state has applied.
     pub(crate) applied: Index,
     pub(crate) fsync: Fsync,
-    /// `grace` of a group that elects its primary by votes. None in the other modes.
-    pub(crate) voting_grace: Option<Duration>,
+    /// The mode with which the keyspace was created.
+    pub(crate) initial_mode: Mode,
+    pub(crate) grace: Duration,
 }
 
 /// One replica's log and the protocol core that orders it.
@@ -105,8 +106,7 @@ pub(crate) struct ReplicatedLog {
     transfers: Transfers,
     last_status: CoreStatus,
     failover: Failover,
-    /// `raft` and `paxos` only.
-    contacts: Option<VoterContacts>,
+    contacts: VoterContacts,
     /// Configuration version of the last message received.
     seen_version: ConfigVersion,
     /// Inputs for the core, in order.
@@ -146,7 +146,7 @@ impl ReplicatedLog {
         });
         Self {
             id: storage.group(),
-            last_status: CoreStatus::of(&core.status(now)),
+            last_status: CoreStatus::of(&core.status(now), start.initial_mode),
             core,
             store: storage,
             history,
@@ -159,7 +159,7 @@ impl ReplicatedLog {
             held: BTreeMap::new(),
             transfers: Transfers::default(),
             failover: Failover::new(now.mono),
-            contacts: start.voting_grace.map(VoterContacts::new),
+            contacts: VoterContacts::new(start.grace),
             seen_version: ConfigVersion::ZERO,
             inputs: VecDeque::new(),
             effects: Vec::new(),
@@ -197,10 +197,11 @@ impl ReplicatedLog {
         if is_from_primary && self.last_status.primary == Some(from) {
             self.failover.heard_primary(now.mono);
         }
-        if let Some(contacts) = &mut self.contacts {
-            contacts.note(from, header.data, now.mono);
+        if self.last_status.mode.is_voting() {
+            self.contacts.note(from, header.data, now.mono);
         }
         let is_news = header.epoch > self.last_status.epoch || header.version != self.seen_version;
+        let is_news = is_news || header.mode_change != self.last_status.mode_change;
         self.seen_version = header.version;
         self.input(Input::Receive { from, message });
         is_news

@@ -1,10 +1,9 @@
 //! The core's status: what the service reads from it, and what the log reports when it changes.
 
-use super::snapshots::Transfers;
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
 use fulcrum_replication::Status;
-use fulcrum_types::{Epoch, Mono, NodeId, Now, ReplicatedTime, Role};
+use fulcrum_types::{Epoch, Mode, ModeChange, Mono, NodeId, Now, ReplicatedTime, Role};
 
 /// The part of the core's status that requests need, as of the last [`ReplicatedLog::refresh`]. Computing the full
 /// status for each request would be too expensive.
@@ -12,6 +11,9 @@ use fulcrum_types::{Epoch, Mono, NodeId, Now, ReplicatedTime, Role};
 pub(crate) struct CoreStatus {
     pub(crate) role: Role,
     pub(crate) epoch: Epoch,
+    pub(crate) mode: Mode,
+    /// Number of the last mode change that this replica knows, or 0.
+    pub(crate) mode_change: u64,
     /// The primary, if this replica knows it.
     pub(crate) primary: Option<NodeId>,
     /// The primary has committed the entries that it inherited.
@@ -24,10 +26,13 @@ pub(crate) struct CoreStatus {
 }
 
 impl CoreStatus {
-    pub(super) fn of(status: &Status) -> Self {
+    /// `mode` applies unless the configuration names another one.
+    pub(super) fn of(status: &Status, mode: Mode) -> Self {
         Self {
             role: status.role,
             epoch: status.epoch,
+            mode: status.configuration.mode(mode),
+            mode_change: ModeChange::number_of(status.configuration.mode_change),
             primary: status.primary,
             ready: status.ready,
             needs_forced_start: status.needs_forced_start,
@@ -75,7 +80,7 @@ impl ReplicatedLog {
     pub(crate) fn is_settled(&self, io: &NodeIo) -> bool {
         let leads = self.is_primary() && self.last_status.ready;
         // In `raft` and `paxos`, a vote of a peer or a completed write can end an election.
-        let elects = self.contacts.is_some() && self.last_status.primary.is_none();
+        let elects = self.last_status.mode.is_voting() && self.last_status.primary.is_none();
         leads || (self.last_status.primary != Some(io.node) && !elects)
     }
 
@@ -90,7 +95,7 @@ impl ReplicatedLog {
         let status = self.core.status(now);
         let new = CoreStatus {
             missing_voters: self.missing_voters(io.node, &status, now.mono),
-            ..CoreStatus::of(&status)
+            ..CoreStatus::of(&status, self.last_status.mode)
         };
         let old = std::mem::replace(&mut self.last_status, new);
         let new = &self.last_status;
@@ -112,20 +117,17 @@ impl ReplicatedLog {
     }
 
     fn missing_voters(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
-        match &self.contacts {
-            Some(contacts) if status.role != Role::Primary && !self.failover.hears_primary(now, contacts.timeout) => {
-                contacts.missing(own, status, now)
-            }
-            _ => Vec::new(),
+        let has_primary = status.role == Role::Primary || self.failover.hears_primary(now, self.contacts.timeout);
+        match self.last_status.mode.is_voting() && !has_primary {
+            true => self.contacts.missing(own, status, now),
+            false => Vec::new(),
         }
     }
 
     /// Reports what else has changed since the previous status: the in-sync set, and the end of a failover.
     pub(crate) fn report_progress(&mut self, io: &mut NodeIo, now: Now, old: &CoreStatus) {
         let (group, new) = (self.id, &self.last_status);
-        if new.role != Role::Primary {
-            self.transfers = Transfers::default();
-        } else {
+        if new.role == Role::Primary {
             for node in old.in_sync.iter().filter(|n| !new.in_sync.contains(n)) {
                 io.observe(Observation::Evicted { group, node: *node });
             }

@@ -76,7 +76,8 @@ impl RequestMetrics {
     pub(crate) fn follow(&mut self, map: &ClusterMap) {
         let names = map.keyspaces().values().map(|keyspace| keyspace.name.as_str());
         self.metrics.served().keep_keyspaces(names);
-        self.keyspaces.retain(|id, _| map.keyspaces().contains_key(id));
+        self.keyspaces
+            .retain(|id, known| map.keyspace(*id).is_some_and(|now| now.options.mode == known.mode));
         for (id, keyspace) in map.keyspaces() {
             self.keyspaces
                 .entry(*id)

@@ -54,8 +54,11 @@ impl Node {
         let Some(keyspace) = map.keyspace_of(group) else {
             return Belonging::Elsewhere;
         };
-        let must_report = keyspace.options.mode.may_lose_writes() && known.led > Epoch::ZERO;
-        let is_voter = keyspace.options.mode.is_voting() && configuration.has_member(Member::new(me, known.data));
+        let initial = keyspace.initial_mode();
+        let must_report = configuration.may_have_lost(known.led, initial) && known.led > Epoch::ZERO;
+        // This replica may not know yet that its group has begun to vote.
+        let is_voting = configuration.mode(initial).is_voting() || keyspace.target().mode.is_voting();
+        let is_voter = is_voting && configuration.has_member(Member::new(me, known.data));
         match must_report || is_voter {
             true => Belonging::Retained,
             false => Belonging::Elsewhere,

@@ -103,14 +103,14 @@ impl Opener<'_> {
         data: DataId,
     ) -> KeyValueService {
         let options = node.settings.options(opened.storage.group(), &keyspace);
-        let is_voting = keyspace.options.mode.is_voting();
         let start = LogStart {
             boot: node.boot,
             data,
             reverted: self.reverted,
             applied: machine.applied().position.index,
             fsync: keyspace.options.fsync,
-            voting_grace: is_voting.then_some(keyspace.options.timing.grace),
+            initial_mode: keyspace.initial_mode(),
+            grace: keyspace.options.timing.grace,
         };
         let log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
         KeyValueService::new(keyspace, log, machine)

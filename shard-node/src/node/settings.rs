@@ -90,7 +90,8 @@ impl NodeSettings {
             failover_pause: self.failover_pause,
             failover_pause_max: self.failover_pause_max,
             slow: self.slow_replicas,
-            ..Options::new(group, self.node, choices.mode)
+            mode_change: keyspace.alteration.mode_change,
+            ..Options::new(group, self.node, keyspace.initial_mode())
         }
     }
 }

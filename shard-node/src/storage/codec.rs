@@ -203,7 +203,7 @@ mod tests {
                 primary: Some(NodeId(2)),
                 in_sync: vec![Member::new(2, 9), Member::new(3, 1)],
                 replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
-                replicas_version: ConfigVersion::ZERO,
+                ..GroupConfiguration::default()
             },
             epoch: Epoch(5),
             commit: Index(1 << 40),
@@ -220,6 +220,11 @@ mod tests {
         let configuration = GroupConfiguration {
             version: ConfigVersion::first_of(Epoch(4)),
             replicas_version: ConfigVersion(300),
+            mode_change: Some(fulcrum_types::ModeChange {
+                number: 2,
+                to: fulcrum_types::Mode::Paxos,
+            }),
+            left_async_in: Epoch(3),
             ..state.configuration
         };
         HardState {

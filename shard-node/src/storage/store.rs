@@ -224,12 +224,6 @@ impl Store {
         self.open.bytes() - deferred + self.in_flight.as_ref().map_or(0, |(_, b)| b.bytes())
     }
 
-    /// Whether a batch is at the backend.
-    #[must_use]
-    pub fn is_in_flight(&self) -> bool {
-        self.in_flight.is_some()
-    }
-
     /// Returns a view of one group that later changes do not affect. Keep it only briefly, because its data cannot be
     /// freed meanwhile.
     #[must_use]

@@ -99,7 +99,7 @@ mod tests {
             primary: Some(NodeId(primary)),
             in_sync: in_sync.iter().map(|n| Member::new(*n, *n)).collect(),
             replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
-            replicas_version: ConfigVersion::ZERO,
+            ..GroupConfiguration::default()
         }
     }
 

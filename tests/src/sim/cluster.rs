@@ -78,8 +78,7 @@ impl World {
     }
 
     fn data_on_disk(&self, group: GroupId, node: NodeId) -> Option<DataId> {
-        let disk = Inspection::of(&self.hosts[&node].disk, group, self.plan.limits()).ok()?;
-        Some(disk.hard_state?.data)
+        Some(super::inspect::hard_state(&self.hosts[&node].disk, group).ok()??.data)
     }
 
     /// Returns whether every replica has applied all entries and has them on disk.

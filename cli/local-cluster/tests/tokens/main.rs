@@ -399,6 +399,11 @@ async fn operator_commands_require_admin_and_are_audited() {
         spec: None,
     };
     assert_eq!(needs(calls.admin.create_keyspace(create).await).unwrap(), "new:admin");
+    let alter = v1::AlterKeyspaceRequest {
+        name: "a".into(),
+        spec: None,
+    };
+    assert_eq!(needs(calls.admin.alter_keyspace(alter).await).unwrap(), "a:admin");
     let drop = v1::DropKeyspaceRequest {
         name: "a".into(),
         force: false,

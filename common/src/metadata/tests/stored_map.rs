@@ -49,6 +49,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             options: options.clone(),
             slots: SlotTable::new(slots).unwrap(),
             dropping: false,
+            alteration: Default::default(),
         };
         // Encode each keyspace from a map of its own, because encoding scans all groups of the map.
         let mut alone = ClusterMap::new(cluster_id());

@@ -4,7 +4,9 @@ use super::effect::SnapshotMeta;
 use super::message::Message;
 use super::status::HardState;
 use bytes::Bytes;
-use fulcrum_types::{BootId, DataId, Entry, GroupConfiguration, Index, LogPosition, NodeId, ReplicatedTime, WriteId};
+use fulcrum_types::{
+    BootId, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime, WriteId,
+};
 use std::time::Duration;
 
 /// Identifies a proposal. The runner chooses it, and the effects refer to it.
@@ -21,6 +23,9 @@ pub struct Proposal {
     /// Whether the command resolves in-doubt transactions (an abort or a resolve). Such a command is ordered even if
     /// fewer than `min_in_sync` replicas are in sync. It is answered as soon as it is committed and applied (rule 6).
     pub ends_doubt: bool,
+    /// Whether the command is a step of a transaction or of a backup cut. A group that has changed to `async` still
+    /// commits such commands as in `sync`, because other groups rely on them.
+    pub transactional: bool,
 }
 
 impl Proposal {
@@ -31,6 +36,7 @@ impl Proposal {
             id,
             command,
             ends_doubt: false,
+            transactional: false,
         }
     }
 }
@@ -173,6 +179,13 @@ pub enum Input {
         transfer: TransferId,
         /// The chunk.
         chunk: SnapshotChunk,
+    },
+    /// An operator has changed the keyspace.
+    Alter {
+        /// The new value of [`super::Options::min_in_sync`].
+        min_in_sync: usize,
+        /// The new value of [`super::Options::mode_change`].
+        mode_change: Option<ModeChange>,
     },
     /// An operator asks this primary to hand over to another replica. No acknowledged write is lost (rule 7).
     HandOver {

@@ -10,6 +10,8 @@ pub struct Header {
     pub epoch: Epoch,
     /// Version of the newest configuration that the sender has accepted.
     pub version: ConfigVersion,
+    /// Number of the last mode change in that configuration, or 0.
+    pub mode_change: u64,
     /// The sender's incarnation.
     pub boot: BootId,
     /// Identity of the sender's data.

@@ -1,6 +1,6 @@
 //! Options of a core: the part of the configuration that replication needs.
 
-use fulcrum_types::{GroupId, Mode, NodeId};
+use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
 /// Limits for slow disks. A replica's delay is the time that it needs to persist an entry, minus the time that the
@@ -29,15 +29,17 @@ impl Default for SlowLimits {
     }
 }
 
-/// Options of a core. They do not change while the core runs.
+/// Options of a core. Only [`super::Input::Alter`] changes them while the core runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The group.
     pub group: GroupId,
     /// The node of this replica.
     pub node: NodeId,
-    /// Determines how entries are committed, and how the group elects its primary and changes its members.
+    /// The mode with which the keyspace was created. It applies until the group's configuration names another one.
     pub mode: Mode,
+    /// The last mode change that the cluster map has requested.
+    pub mode_change: Option<ModeChange>,
     /// Minimum size of the in-sync set for accepting and acknowledging writes (rule 6). Usually 1 in `async`.
     pub min_in_sync: usize,
     /// Interval between two heartbeats of the primary.
@@ -96,6 +98,7 @@ impl Options {
             group,
             node,
             mode,
+            mode_change: None,
             min_in_sync: match mode {
                 Mode::Sync | Mode::Raft | Mode::Paxos => 2,
                 Mode::Async => 1,

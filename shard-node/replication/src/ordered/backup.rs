@@ -3,7 +3,7 @@
 use super::body::{Body, HeartbeatClocks};
 use super::campaign::Campaign;
 use super::core::OrderedReplica;
-use super::snapshot::Incoming;
+use super::snapshot::{Incoming, Outgoing};
 use super::staleness::Staleness;
 use crate::contract::{Effect, HardState, Header, LogChange, Options};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Member, Mono, NodeId, Now};
@@ -37,6 +37,8 @@ pub(super) struct Backup {
     pub(super) released: Option<Mono>,
     pub(super) staleness: Staleness,
     pub(super) incoming: Option<Incoming>,
+    /// The snapshot that this voter sends to the winner of this epoch's election. `paxos` only.
+    pub(super) supplied: Option<(NodeId, Outgoing)>,
     pub(super) campaign: Campaign,
 }
 
@@ -64,6 +66,7 @@ impl Backup {
             released: None,
             staleness: Staleness::default(),
             incoming: None,
+            supplied: None,
             campaign: Campaign::default(),
         }
     }

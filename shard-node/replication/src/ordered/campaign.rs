@@ -116,7 +116,7 @@ impl OrderedReplica {
     }
 
     /// Records on disk that this replica leads the current epoch. A later incarnation then knows that it needs a new
-    /// one (rule 3).
+    /// epoch (rule 3).
     fn mark_as_led(&mut self, effects: &mut Vec<Effect>) {
         self.report_own_losses(effects);
         self.marked = self.hard.epoch;

@@ -43,6 +43,11 @@ fn next_data_id(data: DataId, boot: BootId, epoch: Epoch) -> DataId {
 }
 
 impl OrderedReplica {
+    /// Whether the group is in `async`, or has been since the end of `epoch`.
+    fn may_have_lost(&self, epoch: Epoch) -> bool {
+        self.hard.configuration.may_have_lost(epoch, self.options.mode)
+    }
+
     /// Opens a loss certificate if this replica has won the epoch of `next` and entries may be lost. The certificate is
     /// durable before the configuration, so a crash cannot lose the name of the deposed primary.
     ///
@@ -60,7 +65,7 @@ impl OrderedReplica {
             .primary
             .is_none_or(|p| p == self.me.node && self.is_member() && led_before);
         let lossless = known && (kept || self.backup.campaign.is_planned());
-        if (self.is_async() && !lossless) || self.hard.forced == epoch {
+        if (next.may_have_lost(epoch.prev(), self.options.mode) && !lossless) || self.hard.forced == epoch {
             let change = LogChange::OpenCertificate {
                 old_epoch: epoch.prev(),
                 new_epoch: epoch,
@@ -168,7 +173,8 @@ impl OrderedReplica {
     /// surviving history's entry at `from`.
     fn may_have_acknowledged(&self, from: Index, conflicting: Epoch) -> bool {
         let forced = self.hard.forced;
-        self.is_async() || (self.log.epoch_at(from) < Some(forced) && forced <= conflicting)
+        let epoch = self.log.epoch_at(from);
+        self.may_have_lost(epoch.unwrap_or_default()) || (epoch < Some(forced) && forced <= conflicting)
     }
 
     /// Whether the entries from `from` on must be kept for now, although they conflict with the primary's log.
@@ -223,7 +229,7 @@ impl OrderedReplica {
     /// up to an entry of a newer epoch.
     pub(super) fn close_certificate(&mut self, effects: &mut Vec<Effect>) {
         let led = self.hard.led;
-        let must_report = self.is_async() || led < self.hard.forced;
+        let must_report = self.may_have_lost(led) || led < self.hard.forced;
         if !must_report || led == Epoch::ZERO || led >= self.hard.epoch {
             return;
         }
@@ -252,7 +258,7 @@ impl OrderedReplica {
     /// Sends the committed history to a replica that is not a peer. It may have led the group before it was removed.
     pub(super) fn send_history(&self, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
         let ready = self.primary.as_ref().is_some_and(|p| p.ready);
-        if !self.is_async() || !ready || self.peers().any(|peer| peer == to) {
+        if !self.may_have_lost(Epoch::ZERO) || !ready || self.peers().any(|peer| peer == to) {
             return;
         }
         let starts = self.log.starts().iter().copied();
@@ -278,7 +284,8 @@ impl OrderedReplica {
         let led = self.hard.led;
         let c = &self.hard.configuration;
         let replaced = c.epoch == self.hard.epoch && !c.replicas.contains(&self.me.node) && !self.is_member();
-        if !self.is_async() || !replaced || led == Epoch::ZERO || led >= self.hard.epoch || !self.follows(from) {
+        if !self.may_have_lost(led) || !replaced || led == Epoch::ZERO || led >= self.hard.epoch || !self.follows(from)
+        {
             return;
         }
         let Some((new_epoch, _)) = epoch_starts.iter().find(|(epoch, _)| *epoch > led) else {

@@ -199,6 +199,9 @@ impl OrderedReplica {
             return;
         }
         self.note_wall(now, from, header.wall_ms);
+        if !self.agree_on_mode(now, from, &message, effects) {
+            return;
+        }
         if self.is_voting() && self.receive_election(now, from, &message, effects) {
             return;
         }
@@ -230,7 +233,7 @@ impl OrderedReplica {
                 self.on_mismatch(now, from, header, (refused, try_next, heartbeat_ack), effects);
             }
             Body::Stale { configuration } => self.adopt(now, configuration, effects),
-            Body::Snapshot { transfer, chunk } => self.on_snapshot(now, from, transfer, chunk, effects),
+            Body::Snapshot { transfer, chunk } => self.on_snapshot(now, from, header, transfer, chunk, effects),
             Body::SnapshotProgress { transfer, next } => {
                 self.on_snapshot_progress(now, from, header, transfer, next, effects)
             }
@@ -340,6 +343,7 @@ impl OrderedReplica {
         }
         self.step_down("a newer epoch began", effects);
         self.note_never_led(effects);
+        self.stop_supplying(effects);
         self.hard.epoch = epoch;
         self.backup.enter_epoch(epoch, now.mono + self.options.grace);
         self.persist_hard_state(effects);
@@ -350,7 +354,8 @@ impl OrderedReplica {
     /// Ignores older ones.
     pub(super) fn adopt(&mut self, now: Now, configuration: GroupConfiguration, effects: &mut Vec<Effect>) {
         // In voting groups, the epoch also grows without a new configuration: when a replica votes.
-        let fenced = configuration.epoch < self.hard.epoch && !self.is_voting() && !planted!(self, DropFencing);
+        let is_voting = self.mode_of(&configuration).is_voting();
+        let fenced = configuration.epoch < self.hard.epoch && !is_voting && !planted!(self, DropFencing);
         if configuration.version <= self.hard.configuration.version || fenced {
             return;
         }
@@ -384,6 +389,10 @@ impl OrderedReplica {
         }
         // The votes were given for the older configuration.
         self.backup.campaign.election = None;
+        if configuration.epoch == self.hard.epoch {
+            self.stop_supplying(effects);
+        }
+        self.protect_entries_of_old_mode(&configuration);
         self.hard.configuration = configuration;
         self.persist_hard_state(effects);
         if self.primary.is_some() {
@@ -426,6 +435,7 @@ impl OrderedReplica {
         let header = Header {
             epoch: self.hard.epoch,
             version: self.hard.configuration.version,
+            mode_change: self.mode_change_number(),
             boot: self.boot,
             data: self.me.data,
             wall_ms: now.wall_ms,
@@ -471,11 +481,11 @@ impl OrderedReplica {
 
     /// Whether the group elects its primary and changes its members by votes.
     pub(super) fn is_voting(&self) -> bool {
-        self.options.mode.is_voting()
+        self.mode().is_voting()
     }
 
     pub(super) fn is_async(&self) -> bool {
-        self.options.mode == Mode::Async
+        self.mode() == Mode::Async
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
@@ -536,10 +546,19 @@ impl Replica for OrderedReplica {
             Input::Read { id, wanted } => self.on_read(now, id, wanted, effects),
             Input::Persisted { through } => self.on_persisted(now, through, effects),
             Input::Applied { through } => self.on_applied(now, through, effects),
-            Input::Configuration { configuration } if self.is_voting() => self.on_record(now, configuration, effects),
+            Input::Configuration { configuration } if self.is_voting() || self.mode_of(&configuration).is_voting() => {
+                self.on_record(now, configuration, effects);
+            }
             Input::Configuration { configuration } => self.adopt(now, configuration, effects),
             Input::CasOutcome { attempt, outcome } => self.on_cas_outcome(now, attempt, outcome, effects),
             Input::SnapshotPart { to, transfer, chunk } => self.on_snapshot_part(now, to, transfer, chunk, effects),
+            Input::Alter {
+                min_in_sync,
+                mode_change,
+            } => {
+                self.options.min_in_sync = min_in_sync;
+                self.options.mode_change = mode_change;
+            }
             Input::Leave => self.on_leave(now, effects),
             Input::HandOver { to } => self.on_hand_over(now, to, effects),
             Input::LeaseGone { node } => self.on_lease_gone(node),

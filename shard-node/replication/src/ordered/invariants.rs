@@ -81,7 +81,7 @@ fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
     }
     let in_this_epoch = core.log.epoch_at(core.commit).unwrap_or(Epoch::ZERO) == core.hard.epoch;
     // In `raft` and `paxos`, a voter that lost its disk or was replaced no longer shows what it once held.
-    if core.options.mode != Mode::Sync || !in_this_epoch {
+    if core.mode() != Mode::Sync || !in_this_epoch {
         return Ok(());
     }
     for member in core.hard.configuration.in_sync.iter().filter(|m| **m != core.me) {

@@ -78,6 +78,7 @@
 //! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`.
 //! - Other replicas: `backup`, `campaign`, `staleness`.
 //! - Elections and changes of the members: `in_sync` for `sync` and `async`, `voting` for `raft` and `paxos`.
+//! - Changes between the modes: `mode_change`.
 //! - Clocks and reads: `lease`, `reads`, `replicated_time`, `wall`.
 //! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks).
 //! - Tests: `invariants` runs after every step, `planted` contains deliberate bugs.
@@ -105,6 +106,7 @@ mod in_sync;
 mod invariants;
 mod lease;
 mod log;
+mod mode_change;
 mod pace;
 mod primary;
 mod progress;

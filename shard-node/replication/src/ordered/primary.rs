@@ -66,8 +66,8 @@ pub(super) struct Primary {
     /// this replica is still the primary.
     pub(super) slow_hand_overs: u32,
     pub(super) last_transfer: u64,
-    /// Index of the no-op that follows the last change of the voters. The next change waits until it is committed.
-    /// `raft` and `paxos` only.
+    /// In `raft` and `paxos`: index of the no-op that follows the last change of the voters. The next change waits until
+    /// it is committed. In `async`: the last index that every member must hold (mode rule 4).
     pub(super) barrier: Index,
 }
 
@@ -175,6 +175,7 @@ impl OrderedReplica {
             id,
             command,
             ends_doubt,
+            transactional,
         } in commands
         {
             if let Err(reason) = admitted.take_one(ends_doubt) {
@@ -191,6 +192,9 @@ impl OrderedReplica {
             }
             self.log.append(entry.clone());
             entries.push(entry);
+            if transactional && self.is_async() && self.hard.configuration.mode_change.is_some() {
+                self.protect_log();
+            }
         }
         if entries.is_empty() {
             return;
@@ -287,7 +291,7 @@ impl OrderedReplica {
         let Some(primary) = &self.primary else {
             return self.commit;
         };
-        if self.is_async() {
+        if self.is_async() && !self.must_wait_for_members(now) {
             return own;
         }
         let reach = self.reached(own, Index::ZERO, |peer| {

@@ -55,7 +55,7 @@ impl OrderedReplica {
         let ours = heartbeat.acknowledged_data == self.me.data;
         let contradicted = previous.index <= heartbeat.acknowledged && !self.log.holds(previous);
         let acknowledged_more = ours && (heartbeat.acknowledged > last || contradicted);
-        acknowledged_more || (self.options.mode == Mode::Sync && commit > last && self.is_member_by(header))
+        acknowledged_more || (self.mode() == Mode::Sync && commit > last && self.is_member_by(header))
     }
 
     /// Compares this replica's log with that of another replica. Gives up the data id if a committed entry is missing
@@ -77,7 +77,7 @@ impl OrderedReplica {
         let listed = self.hard.configuration.has_member(sender);
         let led = self.hard.configuration.primary == Some(self.me.node);
         let lacks_reported = theirs.leader_commit > self.log.last().index;
-        let lacks = match self.options.mode {
+        let lacks = match self.mode() {
             Mode::Async => led && lacks_reported,
             Mode::Sync => lacks_reported || (listed && !self.log.holds(theirs.committed)),
             // A voter can lack committed entries, so this proves nothing. `may_have_reverted` protects elections.

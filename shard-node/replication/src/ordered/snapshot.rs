@@ -6,16 +6,22 @@
 //!
 //! The primary keeps the log entries after the snapshot until the peer is in the in-sync set, so that the peer can
 //! continue from the log. `needed_by_peers` limits how many.
+//!
+//! In `paxos`, a voter can also send a snapshot to the winner of an election (`voting::fetch`).
 
 use super::body::Body;
-use super::core::OrderedReplica;
+use super::core::{Envelope, OrderedReplica};
 use super::progress::{Flow, PeerProgress};
 use crate::contract::{Effect, Header, LogChange, SnapshotChunk, SnapshotMeta, TransferId};
-use fulcrum_types::{Index, Mono, NodeId, Now};
+use fulcrum_types::{BootId, Index, Mono, NodeId, Now};
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Maximum number of chunks that the runner has passed and the peer has not confirmed.
 const WINDOW: u64 = 2;
+
+/// Id of a transfer from a voter. An epoch has at most one. Transfers from the primary start at 1, so they replace it.
+pub(super) const FROM_VOTER: TransferId = TransferId(0);
 
 /// State of a transfer at the sender.
 #[derive(Clone, Debug)]
@@ -33,6 +39,55 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
+    /// Asks the runner for a snapshot of the state, which has applied the entries through `applied`.
+    pub(super) fn begin(
+        now: Mono,
+        to: NodeId,
+        transfer: TransferId,
+        applied: Index,
+        effects: &mut Vec<Effect>,
+    ) -> Self {
+        effects.push(Effect::SnapshotWanted { to, transfer });
+        Self {
+            transfer,
+            holds_from: applied,
+            asked: 1,
+            end: None,
+            unheld: VecDeque::new(),
+            last_word: now,
+        }
+    }
+
+    /// Sends the unconfirmed chunks again if the transfer has made no progress for `after`.
+    pub(super) fn resend(
+        &mut self,
+        now: Mono,
+        after: Duration,
+        envelope: Envelope,
+        to: NodeId,
+        effects: &mut Vec<Effect>,
+    ) {
+        if now.since(self.last_word) <= after {
+            return;
+        }
+        self.last_word = now;
+        for chunk in &self.unheld {
+            let (transfer, chunk) = (self.transfer, chunk.clone());
+            envelope.send(to, Body::Snapshot { transfer, chunk }, effects);
+        }
+    }
+
+    /// Records that the peer has all chunks before `next`. Returns whether the confirmation belongs to this transfer.
+    fn confirm(&mut self, now: Mono, from: NodeId, transfer: TransferId, next: u64, effects: &mut Vec<Effect>) -> bool {
+        if self.transfer != transfer || next > self.asked {
+            return false;
+        }
+        self.last_word = now;
+        self.unheld.retain(|chunk| chunk.number >= next);
+        self.ask(from, effects);
+        true
+    }
+
     pub(super) fn done(&self, to: NodeId) -> Effect {
         Effect::SnapshotDone {
             to,
@@ -50,6 +105,8 @@ impl Outgoing {
 #[derive(Clone, Debug)]
 pub(super) struct Incoming {
     transfer: TransferId,
+    /// The sender and its incarnation. Chunks of different snapshots must not be mixed.
+    source: (NodeId, BootId),
     next: u64,
 }
 
@@ -69,30 +126,14 @@ impl OrderedReplica {
                     let next = peer.next;
                     peer.probe(next);
                 }
-                Flow::Snapshot(outgoing) => {
-                    if now.mono.since(outgoing.last_word) > silence_timeout / 4 {
-                        outgoing.last_word = now.mono;
-                        for chunk in &outgoing.unheld {
-                            let (transfer, chunk) = (outgoing.transfer, chunk.clone());
-                            envelope.send(*node, Body::Snapshot { transfer, chunk }, effects);
-                        }
-                    }
-                }
+                Flow::Snapshot(outgoing) => outgoing.resend(now.mono, silence_timeout / 4, envelope, *node, effects),
                 Flow::Probe { .. }
                     if peer.next <= compacted && peer.data.is_some() && !silent && applied >= compacted =>
                 {
                     primary.last_transfer += 1;
                     peer.transfers = peer.transfers.saturating_add(1);
                     let transfer = TransferId(primary.last_transfer);
-                    effects.push(Effect::SnapshotWanted { to: *node, transfer });
-                    peer.flow = Flow::Snapshot(Outgoing {
-                        transfer,
-                        holds_from: applied,
-                        asked: 1,
-                        end: None,
-                        unheld: VecDeque::new(),
-                        last_word: now.mono,
-                    });
+                    peer.flow = Flow::Snapshot(Outgoing::begin(now.mono, *node, transfer, applied, effects));
                 }
                 Flow::Probe { .. } | Flow::Stream => {}
             }
@@ -111,9 +152,10 @@ impl OrderedReplica {
         let envelope = self.envelope(now);
         let log = &self.log;
         let peer = self.primary.as_mut().and_then(|p| p.peers.get_mut(&to));
-        let Some(Flow::Snapshot(outgoing)) = peer.map(|p| &mut p.flow) else {
-            effects.push(Effect::SnapshotDone { to, transfer });
-            return;
+        let outgoing = match (peer.map(|p| &mut p.flow), &mut self.backup.supplied) {
+            (Some(Flow::Snapshot(outgoing)), _) => outgoing,
+            (None, Some((winner, outgoing))) if *winner == to => outgoing,
+            _ => return effects.push(Effect::SnapshotDone { to, transfer }),
         };
         if outgoing.transfer != transfer || chunk.number >= outgoing.asked {
             return;
@@ -143,6 +185,11 @@ impl OrderedReplica {
         next: u64,
         effects: &mut Vec<Effect>,
     ) {
+        if let Some((_, outgoing)) = self.backup.supplied.as_mut().filter(|(winner, _)| *winner == from)
+            && outgoing.confirm(now.mono, from, transfer, next, effects)
+        {
+            self.backup.election_timeout_until = now.mono + self.options.grace;
+        }
         let Some(peer) = self.primary.as_mut().and_then(|p| p.peers.get_mut(&from)) else {
             return;
         };
@@ -150,31 +197,42 @@ impl OrderedReplica {
         let Flow::Snapshot(outgoing) = &mut peer.flow else {
             return;
         };
-        if outgoing.transfer != transfer || next > outgoing.asked || !same_incarnation {
-            return;
+        if same_incarnation && outgoing.confirm(now.mono, from, transfer, next, effects) {
+            peer.heard = now.mono;
         }
-        peer.heard = now.mono;
-        outgoing.last_word = now.mono;
-        outgoing.unheld.retain(|chunk| chunk.number >= next);
-        outgoing.ask(from, effects);
     }
 
     pub(super) fn on_snapshot(
         &mut self,
         now: Now,
         from: NodeId,
+        header: Header,
         transfer: TransferId,
         chunk: SnapshotChunk,
         effects: &mut Vec<Effect>,
     ) {
-        if !self.follows(from) {
+        let is_wanted = match transfer {
+            FROM_VOTER => self.has_vote_of(from, header),
+            _ => self.follows(from),
+        };
+        if !is_wanted {
             return;
         }
+        let source = (from, header.boot);
         // Transfers of an epoch have ascending ids. A delayed chunk of an earlier transfer must not restart it.
         if chunk.number == 0 && self.backup.incoming.as_ref().is_none_or(|i| i.transfer < transfer) {
-            self.backup.incoming = Some(Incoming { transfer, next: 0 });
+            self.backup.incoming = Some(Incoming {
+                transfer,
+                source,
+                next: 0,
+            });
         }
-        let Some(incoming) = self.backup.incoming.as_ref().filter(|i| i.transfer == transfer) else {
+        let Some(incoming) = self
+            .backup
+            .incoming
+            .as_ref()
+            .filter(|i| (i.transfer, i.source) == (transfer, source))
+        else {
             return;
         };
         if chunk.number == incoming.next {
@@ -188,6 +246,9 @@ impl OrderedReplica {
                 return;
             };
             incoming.next += 1;
+            if transfer == FROM_VOTER {
+                self.backup.election_timeout_until = now.mono + self.options.grace;
+            }
             let meta = chunk.last.clone();
             effects.push(Effect::SnapshotStage { transfer, chunk });
             if let Some(meta) = meta {

@@ -25,6 +25,7 @@ fn an_old_clock_difference_does_not_keep_the_last_member_from_campaigning() {
         ),
     ] {
         let header = Header {
+            mode_change: 0,
             epoch: Epoch(1),
             version: ConfigVersion(3),
             boot: BootId(from * 100),
@@ -45,6 +46,7 @@ fn a_chosen_successor_with_a_wrong_clock_leads_if_no_other_member_can() {
     let mut rig = Rig::new(Mode::Sync, |_, _| {});
     rig.configure(configuration(3, 1, 2, &[1, 2]));
     let with_other_clock = |from: u64, data: u64| Header {
+        mode_change: 0,
         epoch: Epoch(1),
         version: ConfigVersion(3),
         boot: BootId(from * 100),

@@ -85,6 +85,7 @@ impl Rig {
 
     pub fn hear(&mut self, from: u64, epoch: u64, version: u64, body: Body) -> Vec<Effect> {
         let header = Header {
+            mode_change: 0,
             epoch: Epoch(epoch),
             version: ConfigVersion(version),
             boot: BootId(from * 100),
@@ -202,7 +203,7 @@ pub fn configuration(version: u64, epoch: u64, primary: u64, in_sync: &[u64]) ->
         primary: Some(NodeId(primary)),
         in_sync: in_sync.iter().map(member).collect(),
         replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
-        replicas_version: ConfigVersion::ZERO,
+        ..GroupConfiguration::default()
     }
 }
 

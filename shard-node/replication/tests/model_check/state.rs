@@ -249,6 +249,7 @@ impl State {
                     id: ProposalId(u64::from(next.budget.writes)),
                     command: bytes::Bytes::from_static(b"x"),
                     ends_doubt: false,
+                    transactional: false,
                 };
                 let commands = vec![proposal];
                 next.step(id, Input::Propose { commands });
@@ -293,6 +294,7 @@ impl State {
                 return;
             }
             let header = Header {
+                mode_change: 0,
                 epoch: newest,
                 version: status.version,
                 boot: BootId(0),

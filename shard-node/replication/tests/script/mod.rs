@@ -23,6 +23,7 @@
 //! | `copy A`, `revert A [known]` | copies the disk; restores the copy (`known`: the runner notices) |
 //! | `metadata up/down/answers-lost/late`, `blind A` | state of the metadata store; A cannot reach it |
 //! | `land [A]`, `notify` | executes delayed compare-and-swaps; reports the configuration to all nodes |
+//! | `alter MODE NODE...` | requests a mode; these nodes learn of it now, the others at their next start |
 //! | `replicas N...` | changes the replicas of the group |
 //! | `rate A PPM`, `wall A MS` | clock drift; offset of the wall clock |
 //! | `status`, `config`, `log A`, `disk A`, `times A`, `peers A`, `staleness A`, `certificates` | print state |
@@ -219,6 +220,12 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         "notify" => {
             world.notify();
             world.settle();
+        }
+        "alter" => {
+            world.request_mode(rest.first().ok_or("the mode is missing")?.parse()?);
+            for word in &rest[1..] {
+                world.send_map(node(Some(word))?);
+            }
         }
         "replicas" => {
             let nodes: Result<Vec<_>, _> = rest.iter().map(|w| node(Some(w))).collect();

@@ -56,7 +56,7 @@ impl Simulation {
         }
     }
 
-    fn repair(&mut self) {
+    pub fn repair(&mut self) {
         self.world.partitioned.clear();
         for id in self.ids.clone() {
             self.with(id, |n| (n.stalled, n.slow, n.apply_held) = (false, false, false));

@@ -6,6 +6,9 @@ use fulcrum_types::{Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// A command that a group must not lose, even after it has changed to `async`.
+pub const TRANSACTION_STEP: &str = "step";
+
 #[derive(Clone, Default)]
 pub struct Checks {
     pub broken: Vec<String>,
@@ -20,6 +23,8 @@ pub struct Checks {
     /// Reads in flight: the node, the highest acknowledged index when the read arrived, and the requested consistency.
     pub reads: BTreeMap<ReadId, (NodeId, Index, ReadWanted)>,
     pub served: u64,
+    /// Acknowledged entries that were already lost when the group left `async`.
+    pub lost_in_async: BTreeSet<(Index, Epoch)>,
     /// How often a primary has changed the voters, and how often a voter has sent missing entries to a winner.
     pub voter_changes: u64,
     pub fetches: u64,
@@ -48,16 +53,21 @@ impl Checks {
         }
     }
 
-    /// Checks the entries that a replica commits. Except in `async`, all replicas must commit the same ones.
-    pub fn committed(&mut self, mode: Mode, id: NodeId, through: Index, log: Vec<Entry>) {
+    /// Checks the entries that a replica commits. All replicas must commit the same ones. In `async`, this holds only
+    /// up to the last [`TRANSACTION_STEP`].
+    pub fn committed(&mut self, mode: Mode, id: NodeId, through: Index, mut log: Vec<Entry>) {
         if log.last().map(|e| e.position.index) != Some(through) {
             self.fail(format!("{id} commits {through} beyond its log"));
         }
         if log.windows(2).any(|w| w[0].time > w[1].time) {
             self.fail(format!("{id}: replicated time goes back"));
         }
-        if mode.may_lose_writes() || self.forced {
+        if self.forced {
             return;
+        }
+        if mode.may_lose_writes() {
+            let is_protected = |e: &Entry| matches!(&e.payload, Payload::Command(c) if c == TRANSACTION_STEP);
+            log.truncate(log.iter().rposition(is_protected).map_or(0, |at| at + 1));
         }
         for (ours, theirs) in log.iter().zip(&self.history) {
             if ours != theirs {
@@ -77,8 +87,17 @@ impl Checks {
         self.reads.retain(|_, (at, _, _)| *at != node);
     }
 
+    /// Acknowledged entries with their times, without those that a failover in `async` has lost.
+    fn surviving(&self) -> impl DoubleEndedIterator<Item = (&(Index, Epoch), &u64)> {
+        self.acknowledged
+            .iter()
+            .filter(|(at, _)| !self.lost_in_async.contains(at))
+    }
+
     fn newest_acknowledged(&self) -> Index {
-        self.acknowledged.keys().map(|(i, _)| *i).max().unwrap_or_default()
+        self.surviving()
+            .next_back()
+            .map_or(Index::ZERO, |((index, _), _)| *index)
     }
 }
 
@@ -102,6 +121,20 @@ pub fn succession(mode: Mode, old: &GroupConfiguration, new: &GroupConfiguration
 }
 
 impl World {
+    /// Records which acknowledged entries the primary lacks when its group leaves `async`.
+    pub fn leave_async(&mut self, primary: NodeId) {
+        let log = self.nodes[&primary].volatile.history_to(Index(u64::MAX));
+        let kept: BTreeSet<_> = log.iter().map(|e| (e.position.index, e.position.epoch)).collect();
+        let lost = self.checks.acknowledged.keys().filter(|at| !kept.contains(at));
+        self.checks.lost_in_async = lost.copied().collect();
+        // Reads that began in `async` promise nothing about these entries.
+        let newest = self.checks.newest_acknowledged();
+        self.checks
+            .reads
+            .values_mut()
+            .for_each(|(_, seen, _)| *seen = newest.min(*seen));
+    }
+
     /// All opened certificates: old epoch, new epoch, and whether the disks together know the extent of the loss.
     /// Optionally leaves out the records of one disk.
     pub fn certificates(&self, without: Option<NodeId>) -> Vec<(Epoch, Epoch, bool)> {
@@ -185,7 +218,7 @@ impl World {
                 ));
             }
         }
-        if by.len() < self.options.min_in_sync && !self.options.mode.may_lose_writes() {
+        if by.len() < self.options.min_in_sync && !self.mode_of(id).may_lose_writes() {
             self.checks
                 .fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
         }
@@ -202,13 +235,14 @@ impl World {
         }
         for entry in entries.iter().rev().take_while(|e| Some(e.position.epoch) == epoch) {
             let key = (entry.position.index, entry.position.epoch);
-            let rival = self
+            let same_index = self
                 .checks
                 .acknowledged
-                .keys()
-                .find(|(i, e)| *i == key.0 && *e != key.1)
-                .copied();
-            if let (Some(rival), false, false) = (rival, self.options.mode.may_lose_writes(), self.checks.forced) {
+                .range((key.0, Epoch::ZERO)..(key.0.next(), Epoch::ZERO));
+            let rival = same_index
+                .map(|(at, _)| *at)
+                .find(|at| *at != key && !self.checks.lost_in_async.contains(at));
+            if let (Some(rival), false, false) = (rival, self.mode_of(id).may_lose_writes(), self.checks.forced) {
                 self.checks
                     .fail(format!("{:?} and {:?} were both acknowledged", rival, key));
             }
@@ -293,7 +327,7 @@ impl World {
                 "{id} served a session from a state without {position}, which the session has seen"
             ));
         }
-        if self.options.mode.may_lose_writes() || self.checks.forced {
+        if self.mode_of(id).may_lose_writes() || self.checks.forced {
             return;
         }
         if matches!(wanted, ReadWanted::Linearizable | ReadWanted::Session(None)) && applied < seen {
@@ -309,8 +343,7 @@ impl World {
         let before = self.time.saturating_sub((bound + slack).as_millis() as u64 + 1);
         let missed = self
             .checks
-            .acknowledged
-            .iter()
+            .surviving()
             .find(|((i, _), at)| *i > applied && **at <= before);
         if let Some(((index, _), at)) = missed {
             let late = self.time - at;

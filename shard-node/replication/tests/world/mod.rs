@@ -14,7 +14,7 @@ use fulcrum_replication::{
     CasId, CasOutcome, Effect, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, SnapshotChunk,
     SnapshotMeta, Status, TransferId,
 };
-use fulcrum_types::{BootId, ConfigVersion, DataId, GroupConfiguration, NodeId, Now, Role};
+use fulcrum_types::{BootId, ConfigVersion, DataId, GroupConfiguration, Mode, ModeChange, NodeId, Now, Role};
 use node::Node;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -52,6 +52,8 @@ pub struct World {
     /// Older copies of disks.
     pub copies: BTreeMap<NodeId, Disk>,
     pub trace: Vec<String>,
+    /// Whether to fill `trace`. This takes most of the time of a simulation.
+    pub tracing: bool,
     pub checks: Checks,
     pub ids: u64,
     pub delivered: u64,
@@ -82,6 +84,7 @@ impl World {
             snapshots: BTreeMap::new(),
             copies: BTreeMap::new(),
             trace: Vec::new(),
+            tracing: true,
             checks: Checks::default(),
             ids: 0,
             delivered: 0,
@@ -101,7 +104,34 @@ impl World {
     }
 
     pub fn say(&mut self, node: NodeId, what: impl std::fmt::Display) {
-        self.trace.push(format!("{node} {what}"));
+        if self.tracing {
+            self.trace.push(format!("{node} {what}"));
+        }
+    }
+
+    /// The mode in the newest configuration that a node knows.
+    pub fn mode_of(&self, id: NodeId) -> Mode {
+        let hard = self.nodes[&id].volatile.hard.as_ref();
+        hard.map_or(self.options.mode, |hard| hard.configuration.mode(self.options.mode))
+    }
+
+    /// Requests a mode in the cluster map. Nodes learn of it when they start, or by [`Self::send_map`].
+    #[allow(dead_code, reason = "each test uses its part of the world")]
+    pub fn request_mode(&mut self, to: Mode) {
+        let number = ModeChange::number_of(self.options.mode_change) + 1;
+        self.options.mode_change = Some(ModeChange { number, to });
+    }
+
+    #[allow(dead_code, reason = "each test uses its part of the world")]
+    pub fn send_map(&mut self, id: NodeId) {
+        let (min_in_sync, mode_change) = (self.options.min_in_sync, self.options.mode_change);
+        self.step(
+            id,
+            Input::Alter {
+                min_in_sync,
+                mode_change,
+            },
+        );
     }
 
     pub fn now(&self, id: NodeId) -> Now {
@@ -145,14 +175,17 @@ impl World {
     }
 
     fn run(&mut self, id: NodeId, effect: Effect) {
-        if let Some(line) = show::effect(&effect) {
+        if self.tracing
+            && let Some(line) = show::effect(&effect)
+        {
             self.say(id, line);
         }
         match effect {
             Effect::Write { id: write, change } => {
+                let mode = self.mode_of(id);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     let snapshot = staged_snapshot(node, &self.snapshots, &change);
-                    self.checks.wrote(self.options.mode, id, &change);
+                    self.checks.wrote(mode, id, &change);
                     node.volatile.apply(&change, snapshot.as_ref());
                     if matches!(change, LogChange::DropState | LogChange::InstallSnapshot { .. }) {
                         node.reads.clear();
@@ -169,7 +202,7 @@ impl World {
             },
             Effect::Commit { through } => {
                 let log = self.nodes[&id].volatile.history_to(through);
-                self.checks.committed(self.options.mode, id, through, log);
+                self.checks.committed(self.mode_of(id), id, through, log);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.commit = node.commit.max(through);
                 }
@@ -262,8 +295,19 @@ impl World {
             return CasOutcome::Lost(self.configuration.clone());
         }
         proposal = proposal.stored_in(expected.next());
-        if let Some(broken) = checks::succession(self.options.mode, &self.configuration, &proposal) {
+        if let Some(broken) = checks::succession(
+            self.configuration.mode(self.options.mode),
+            &self.configuration,
+            &proposal,
+        ) {
             self.checks.fail(broken);
+        }
+        let is_async = |c: &GroupConfiguration| c.mode(self.options.mode).may_lose_writes();
+        if let Some(primary) = proposal
+            .primary
+            .filter(|_| is_async(&self.configuration) && !is_async(&proposal))
+        {
+            self.leave_async(primary);
         }
         self.configuration = proposal.clone();
         let shown = show::configuration(&proposal);
@@ -347,8 +391,8 @@ impl World {
 
     fn transmit(&mut self, from: NodeId, to: NodeId, message: Message) {
         let wire = self.wires.entry((from, to)).or_default();
-        let is_repeated = wire.iter().any(|other| other.body == message.body);
-        let line = show::message(to, &message).filter(|_| !is_repeated);
+        let is_shown = self.tracing && wire.iter().all(|other| other.body != message.body);
+        let line = is_shown.then(|| show::message(to, &message)).flatten();
         self.checks.fetches += u64::from(matches!(message.body, Body::Fetched { .. }));
         wire.push_back(message);
         if let Some(line) = line {
@@ -389,6 +433,7 @@ impl World {
                 id: ProposalId(self.next_id()),
                 command: bytes::Bytes::from(command.to_string()),
                 ends_doubt,
+                transactional: ends_doubt,
             })
             .collect();
         self.step(id, Input::Propose { commands });

@@ -16,8 +16,11 @@ pub fn version(version: ConfigVersion) -> String {
 pub fn configuration(c: &GroupConfiguration) -> String {
     let primary = c.primary.map_or("none".to_string(), |p| p.to_string());
     let in_sync: Vec<_> = c.in_sync.iter().map(|m| m.node.to_string()).collect();
+    let mode = c
+        .mode_change
+        .map_or(String::new(), |change| format!(" mode={}", change.to));
     format!(
-        "{} {} primary={primary} in_sync=[{}]",
+        "{} {} primary={primary} in_sync=[{}]{mode}",
         version(c.version),
         c.epoch,
         in_sync.join(" ")

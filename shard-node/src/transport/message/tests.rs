@@ -59,11 +59,16 @@ fn bodies() -> Vec<Body> {
         primary: Some(NodeId(2)),
         in_sync: vec![member(2, u64::MAX), member(3, 5)],
         replicas: vec![NodeId(1), NodeId(2), NodeId(3)],
-        replicas_version: ConfigVersion::ZERO,
+        ..GroupConfiguration::default()
     };
     let assigned_by_group = GroupConfiguration {
         version: ConfigVersion::first_of(Epoch(4)),
         replicas_version: ConfigVersion(300),
+        mode_change: Some(fulcrum_types::ModeChange {
+            number: 2,
+            to: fulcrum_types::Mode::Paxos,
+        }),
+        left_async_in: Epoch(3),
         ..configuration.clone()
     };
     let meta = SnapshotMeta {
@@ -161,6 +166,7 @@ fn member(node: u64, data: u64) -> Member {
 
 fn message(body: Body) -> Message {
     let header = Header {
+        mode_change: 6,
         epoch: Epoch(3),
         version: ConfigVersion(8),
         boot: BootId(1),

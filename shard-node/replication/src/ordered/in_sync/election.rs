@@ -255,8 +255,7 @@ impl OrderedReplica {
             epoch,
             primary: Some(self.me.node),
             in_sync,
-            replicas: c.replicas.clone(),
-            replicas_version: c.replicas_version,
+            ..c.clone()
         };
         self.compare_and_swap(now, proposal, effects);
     }

@@ -43,7 +43,7 @@ impl OrderedReplica {
             return;
         }
         if self.is_as_wanted(now.mono) && !self.changes.has_unsettled() {
-            return;
+            return self.propose_mode_change(now, effects);
         }
         let usual = self.usual_tolerance();
         let mut wanted = self.wanted_in_sync(now.mono, usual);
@@ -56,7 +56,7 @@ impl OrderedReplica {
         }
         let c = &self.hard.configuration;
         if wanted == c.in_sync && !self.changes.has_unsettled() {
-            return;
+            return self.propose_mode_change(now, effects);
         }
         let proposal = GroupConfiguration {
             in_sync: wanted,
@@ -189,11 +189,11 @@ impl OrderedReplica {
     pub(in crate::ordered) fn joins(&self, now: Mono, peer: &PeerProgress) -> bool {
         let Some(primary) = &self.primary else { return false };
         // Except in `sync`, commits do not wait for each backup. A learner under load then never holds all committed
-        // entries, so it only needs this epoch's no-op and a small lag.
-        let holds = if self.options.mode != Mode::Sync {
-            primary.noop
-        } else {
-            self.commit.max(primary.noop)
+        // entries, so it only needs a small lag, this epoch's no-op and the entries of mode rule 4.
+        let holds = match self.mode() {
+            Mode::Sync => self.commit.max(primary.noop),
+            Mode::Async => primary.barrier,
+            Mode::Raft | Mode::Paxos => primary.noop,
         };
         // The primary's log must still contain the entries that the learner lacks. If the learner is promoted without
         // them, the loss certificate must list them.

@@ -303,7 +303,7 @@ impl OrderedReplica {
             && now.mono >= self.backup.start_grace_until;
         let leads = self.lease_until(now.mono).is_some();
         let is_free = !leads && (self.promise_is_over(now.mono) || released);
-        let behind = advanced(last) < advanced(self.log.last()) && !self.can_supply(last);
+        let behind = advanced(last) < advanced(self.log.last()) && !self.can_supply(now.mono, last);
         self.is_member()
             && self.is_healthy(now.mono)
             && (is_free || planted!(self, VoteDuringLease))

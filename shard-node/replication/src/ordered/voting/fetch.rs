@@ -4,6 +4,10 @@
 //! [`Body::RequestVote`] is the prepare and [`Body::Vote`] is the promise, which names the end of the voter's log. Before
 //! the winner leads, it takes the most advanced log of its voters, durably (voting rule 7).
 //!
+//! If the voter has compacted the missing entries, it sends a snapshot first. A snapshot takes much longer than an
+//! election. The voter therefore supports such a candidate only after the group has had no primary for three `grace`
+//! periods.
+//!
 //! The most advanced `(epoch, index)` is enough, although entries keep their epoch. A committed entry of epoch *e* is held
 //! by a majority, so one of the winner's voters holds it. If the chosen log ends in *e* as well, both are parts of the
 //! only log of that epoch, and the longer one contains the shorter. If the chosen log ends in a later epoch, the primary
@@ -14,13 +18,51 @@ use crate::ordered::backup::makes_sense;
 use crate::ordered::body::Body;
 use crate::ordered::campaign::advanced;
 use crate::ordered::core::OrderedReplica;
-use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, NodeId, Now};
+use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
+use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
+
+/// A candidate that needs a snapshot gets votes this many `grace` periods after the last promise to a primary has ended.
+const GRACES_BEFORE_SNAPSHOT: u32 = 2;
 
 impl OrderedReplica {
     /// Whether this replica can send a candidate the entries that its log lacks. Always false in `raft`.
-    pub(super) fn can_supply(&self, candidate: LogPosition) -> bool {
+    pub(super) fn can_supply(&self, now: Mono, candidate: LogPosition) -> bool {
         let common = self.log.last_within(candidate.index, candidate.epoch).index;
-        self.options.mode == Mode::Paxos && common >= self.log.compacted().index
+        let free_since = self.backup.promise_until.max(self.backup.start_grace_until);
+        let is_last_resort = now > free_since + self.options.grace * GRACES_BEFORE_SNAPSHOT;
+        self.mode() == Mode::Paxos && (common >= self.log.compacted().index || is_last_resort)
+    }
+
+    /// Whether this replica is a candidate, and the sender of this header has voted for it.
+    pub(in crate::ordered) fn has_vote_of(&self, voter: NodeId, header: Header) -> bool {
+        let election = self
+            .backup
+            .campaign
+            .election
+            .as_ref()
+            .filter(|_| self.primary.is_none());
+        election.is_some_and(|e| e.epoch == header.epoch && e.votes.iter().any(|(m, _)| m.node == voter))
+    }
+
+    /// Starts or continues the transfer of a snapshot to the winner of this epoch's election.
+    fn supply_snapshot(&mut self, now: Now, winner: NodeId, effects: &mut Vec<Effect>) {
+        let envelope = self.envelope(now);
+        match &mut self.backup.supplied {
+            Some((_, outgoing)) => outgoing.resend(now.mono, self.options.heartbeat, envelope, winner, effects),
+            // The request is late, because the election is over.
+            None if self.hard.configuration.epoch == self.hard.epoch => {}
+            None => {
+                let outgoing = Outgoing::begin(now.mono, winner, FROM_VOTER, self.applied, effects);
+                self.backup.supplied = Some((winner, outgoing));
+            }
+        }
+    }
+
+    /// Releases the snapshot for the winner of an election, because the election is over.
+    pub(in crate::ordered) fn stop_supplying(&mut self, effects: &mut Vec<Effect>) {
+        if let Some((winner, outgoing)) = self.backup.supplied.take() {
+            effects.push(outgoing.done(winner));
+        }
     }
 
     /// Asks the voter with the most advanced log for the entries that this replica lacks. Returns whether any are missing.
@@ -33,7 +75,7 @@ impl OrderedReplica {
         let Some((voter, _)) = longest.filter(|(_, last)| advanced(*last) > advanced(own)) else {
             return false;
         };
-        if self.options.mode != Mode::Paxos || planted!(self, LeadWithLess) {
+        if self.mode() != Mode::Paxos || planted!(self, LeadWithLess) {
             return false;
         }
         let body = Body::Fetch {
@@ -58,9 +100,7 @@ impl OrderedReplica {
             return;
         };
         if first <= self.log.compacted().index {
-            // The logs diverged earlier than the end of the sender's log showed. Only this replica can lead.
-            self.backup.campaign.triggered_by_peer = true;
-            return;
+            return self.supply_snapshot(now, from, effects);
         }
         let before = first.prev();
         let body = Body::Fetched {
@@ -80,9 +120,7 @@ impl OrderedReplica {
         entries: &[Entry],
         effects: &mut Vec<Effect>,
     ) {
-        let election = self.backup.campaign.election.as_ref();
-        let wanted = election.is_some_and(|e| e.epoch == header.epoch && e.votes.iter().any(|(m, _)| m.node == from));
-        if !wanted || self.primary.is_some() || !makes_sense(header, previous, entries) || !self.log.holds(previous) {
+        if !self.has_vote_of(from, header) || !makes_sense(header, previous, entries) || !self.log.holds(previous) {
             return;
         }
         let known = entries.iter().take_while(|e| self.log.holds(e.position)).count();

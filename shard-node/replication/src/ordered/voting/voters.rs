@@ -13,7 +13,7 @@ use crate::ordered::progress::PeerProgress;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, Member, Mono, NodeId, Now, Payload};
 
 impl OrderedReplica {
-    /// Makes the next change towards the replicas that the metadata store lists, if any.
+    /// Makes the next change towards the replicas that the metadata store lists and the requested mode, if any.
     pub(in crate::ordered) fn tend_voters(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.note_lag(now.mono);
         let Some(primary) = &self.primary else { return };
@@ -24,7 +24,8 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         let (replicas, replicas_version) = self.desired_replicas();
         let in_sync = self.next_voters(now.mono, replicas);
-        let is_current = replicas == c.replicas;
+        let mode_change = self.pending_mode_change().or(c.mode_change);
+        let is_current = replicas == c.replicas && mode_change == c.mode_change;
         if is_current && in_sync.is_none() {
             return;
         }
@@ -33,6 +34,7 @@ impl OrderedReplica {
             in_sync: in_sync.unwrap_or_else(|| c.in_sync.clone()),
             replicas: replicas.to_vec(),
             replicas_version,
+            mode_change,
             ..c.clone()
         };
         self.change_voters(now, next, effects);

@@ -234,6 +234,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         in_sync: vec![Member::new(ME, 5), Member::new(2, 6), Member::new(3, 7)],
         replicas: vec![ME, NodeId(2), NodeId(3)],
         replicas_version: ConfigVersion(5),
+        ..GroupConfiguration::default()
     };
     let voter = HardState {
         data: DataId(5),

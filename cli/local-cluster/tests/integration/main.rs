@@ -1,0 +1,18 @@
+//! Tests of a whole cluster in one process. They form one program, because each further program costs build time.
+
+mod alter;
+mod backup;
+mod clocks;
+mod force;
+mod lifecycle;
+mod metadata_outage;
+mod pipeline;
+mod placement;
+mod reverted_disk;
+mod routers;
+mod sessions;
+mod support;
+mod transactions;
+mod transactions_bank;
+mod transactions_crash;
+mod watch;

@@ -1,0 +1,417 @@
+//! Tests failing backups and restores with the real binary: interrupted commands, a full disk, and unsuitable
+//! directories.
+//!
+//! After a failure, no directory looks like a complete backup, and the cluster holds no locks or pinned snapshots. The
+//! message names the file and the next step. The next backup succeeds immediately.
+
+use crate::support::{DevProcess, FULCRUM, begin, text};
+use fulcrum_client::{Client, Config, Range};
+use futures::TryStreamExt;
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Generous, because test machines can be overloaded.
+const WITHIN: Duration = Duration::from_secs(30);
+/// Much shorter than the 60 s after which nodes drop an abandoned snapshot. It thus shows that the command released the
+/// snapshot.
+const UNPINNED_WITHIN: Duration = Duration::from_secs(20);
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+const KEYS: u64 = 96;
+/// Enough records that a restore can be interrupted halfway.
+const MANY: u64 = 600;
+const VALUE: usize = 8 * 1024;
+/// Rate limit in bytes per second. At this rate, a backup takes longer than any test.
+const SLOWLY: &str = "10000";
+
+/// Returns an incompressible value that differs for each number.
+fn value(number: u64) -> String {
+    let mut state = number + 1;
+    let mut next = || {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        format!("{:016x}", state)
+    };
+    let mut value = String::new();
+    while value.len() < VALUE {
+        value.push_str(&next());
+    }
+    value
+}
+
+/// Starts a cluster with a keyspace `orders` that contains this number of keys.
+fn filled(folder: &Path, keys: u64) -> DevProcess {
+    let dev = DevProcess::start(&folder.join("data"));
+    dev.ok(&["keyspace", "create", "orders", "--groups", "3"]);
+    let line = |number| format!("{{\"key\": \"order {number:04}\", \"value\": \"{}\"}}\n", value(number));
+    let lines = folder.join("lines.jsonl");
+    fs::write(&lines, (0..keys).map(line).collect::<String>()).unwrap();
+    dev.ok(&["import", "orders", &shown(&lines)]);
+    dev
+}
+
+fn shown(path: &Path) -> String {
+    path.to_str().unwrap().to_owned()
+}
+
+fn partial(backup: &Path) -> PathBuf {
+    backup.with_extension("partial")
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+}
+
+fn pass(time: Duration) {
+    runtime().block_on(async { tokio::time::sleep(time).await });
+}
+
+/// Returns whether the process has a handler for this signal.
+fn catches(child: &Child, signal: Signal) -> bool {
+    let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+    let caught = u64::from_str_radix(caught.expect("/proc lists the caught signals").trim(), 16).unwrap();
+    caught & (1 << (signal.as_raw() - 1)) != 0
+}
+
+/// Waits until the condition holds.
+fn until(what: &str, within: Duration, mut so: impl FnMut() -> bool) {
+    let end = Instant::now() + within;
+    while !so() {
+        assert!(Instant::now() < end, "{what}: not within {within:?}");
+        pass(LOOK_EVERY);
+    }
+}
+
+/// Returns the number of pinned snapshots over all nodes.
+fn pins(dev: &DevProcess) -> f64 {
+    let nodes = dev.reported["nodes"].as_array().unwrap();
+    let of_node = |node: &serde_json::Value| {
+        let mut stream = TcpStream::connect(node["metrics"].as_str().unwrap()).unwrap();
+        stream
+            .write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n")
+            .unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        let line = answer
+            .lines()
+            .find_map(|line| line.strip_prefix("fulcrum_shard_node_backup_snapshots "));
+        line.expect("the node has a metric for pinned snapshots")
+            .parse::<f64>()
+            .unwrap()
+    };
+    nodes.iter().map(of_node).sum()
+}
+
+fn is_free(dev: &DevProcess) {
+    dev.ok(&["txn", "run", "-e", "put orders free yes"]);
+    until("no snapshot is pinned", UNPINNED_WITHIN, || pins(dev) == 0.0);
+}
+
+fn has_data_file(folder: &Path) -> bool {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .any(|path| path.extension().is_some_and(|end| end == "data"))
+}
+
+/// Starts a backup that is too slow to finish during the test.
+fn creating(dev: &DevProcess, backup: &Path) -> Child {
+    let child = begin(&dev.router, &["backup", "create", &shown(backup), "--rate", SLOWLY]);
+    until("the backup is in progress", WITHIN, || has_data_file(&partial(backup)));
+    child
+}
+
+fn signalled(child: Child, signal: Signal) -> Output {
+    kill_process(Pid::from_child(&child), signal).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+/// Checks the exit code, and that standard error contains all these words.
+fn reported(output: &Output, code: i32, words: &[&str]) {
+    let said = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{said}");
+    for word in words {
+        assert!(said.contains(word), "'{word}' is not in: {said}");
+    }
+}
+
+fn leaves_nothing(backup: &Path) {
+    assert!(!backup.exists() && !partial(backup).exists(), "{}", backup.display());
+}
+
+/// Checks that the next backup succeeds at the first attempt and is complete.
+fn the_next_backup_succeeds(dev: &DevProcess, backup: &Path) {
+    let made = dev.run(&["backup", "create", &shown(backup)]);
+    reported(&made, 0, &[]);
+    assert!(!text(&made.stderr).contains("restarting the backup"), "{made:?}");
+    dev.ok(&["backup", "verify", &shown(backup)]);
+}
+
+#[test]
+fn an_interrupted_backup_leaves_nothing_behind() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = filled(folder.path(), KEYS);
+    let backup = folder.path().join("backup");
+    for signal in [Signal::INT, Signal::TERM] {
+        let stopped = signalled(creating(&dev, &backup), signal);
+        reported(&stopped, 130, &["interrupted", "was removed"]);
+        leaves_nothing(&backup);
+        reported(
+            &dev.run(&["backup", "verify", &shown(&backup)]),
+            1,
+            &["no such directory"],
+        );
+        is_free(&dev);
+    }
+    the_next_backup_succeeds(&dev, &backup);
+    before_the_cut(&dev, &folder.path().join("early"));
+    a_fifth_backup_is_rejected(&dev, folder.path());
+    killed(&dev, &folder.path().join("killed"));
+}
+
+/// SIGKILL leaves the directory behind. Its name shows that the backup is unfinished.
+fn killed(dev: &DevProcess, backup: &Path) {
+    let stopped = signalled(creating(dev, backup), Signal::KILL);
+    assert_eq!(stopped.status.code(), None, "{stopped:?}");
+    reported(
+        &dev.run(&["backup", "verify", &shown(&partial(backup))]),
+        1,
+        &["never finished"],
+    );
+    reported(
+        &dev.run(&["backup", "verify", &shown(backup)]),
+        1,
+        &["never finished", "killed.partial"],
+    );
+    reported(
+        &dev.run(&["backup", "create", &shown(backup)]),
+        1,
+        &["killed.partial", "remove it"],
+    );
+    fs::remove_dir_all(partial(backup)).unwrap();
+    // The nodes were not notified and keep the snapshot for now. The next backup does not have to wait for that.
+    the_next_backup_succeeds(dev, backup);
+}
+
+/// Interrupts the client before the router has handled its request. The router then makes a cut for a disconnected
+/// client, and must release the cut.
+fn before_the_cut(dev: &DevProcess, backup: &Path) {
+    dev.signal(Signal::STOP);
+    let child = begin(&dev.router, &["backup", "create", &shown(backup)]);
+    until("the backup has started", WITHIN, || partial(backup).exists());
+    // Give the request time to reach the stopped router.
+    pass(Duration::from_millis(300));
+    let stopped = signalled(child, Signal::INT);
+    dev.signal(Signal::CONT);
+    reported(&stopped, 130, &["interrupted"]);
+    leaves_nothing(backup);
+    is_free(dev);
+}
+
+/// Replicas keep at most four snapshots. A fifth concurrent backup is rejected and does not disturb the others.
+fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
+    let backups: Vec<PathBuf> = (0..4).map(|number| folder.join(format!("slow-{number}"))).collect();
+    let in_flight: Vec<Child> = backups.iter().map(|backup| creating(dev, backup)).collect();
+    let fifth = folder.join("fifth");
+    reported(
+        &dev.run(&["backup", "create", &shown(&fifth)]),
+        1,
+        &["4 backups", "retry when one of them has ended"],
+    );
+    leaves_nothing(&fifth);
+    for child in in_flight {
+        reported(&signalled(child, Signal::INT), 130, &["interrupted"]);
+    }
+    is_free(dev);
+    the_next_backup_succeeds(dev, &fifth);
+}
+
+#[test]
+fn an_interrupted_restore_can_be_continued() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = filled(folder.path(), MANY);
+    let backup = shown(&folder.path().join("backup"));
+    dev.ok(&["backup", "create", &backup]);
+    let restore = [
+        "backup",
+        "restore",
+        &backup,
+        "--as",
+        "orders=again",
+        "--groups",
+        "5",
+        "--parallel",
+        "1",
+    ];
+    let child = begin(&dev.router, &restore);
+    first_key(&dev, "again");
+    let stopped = signalled(child, Signal::INT);
+    reported(&stopped, 130, &["interrupted", "--over-existing"]);
+    dev.ok(&["put", "again", "order 0000", "another"]);
+    reported(&dev.run(&restore), 1, &["has data", "--over-existing"]);
+    let over: Vec<&str> = restore.iter().copied().chain(["--over-existing"]).collect();
+    let restored = dev.json(&over);
+    assert_eq!(restored["keyspaces"][0]["verified"]["same"], MANY, "{restored}");
+    // Interrupt a restore before it has written anything.
+    dev.signal(Signal::STOP);
+    let child = begin(&dev.router, &["backup", "restore", &backup, "--as", "orders=third"]);
+    until("the command handles signals", WITHIN, || catches(&child, Signal::TERM));
+    let stopped = signalled(child, Signal::TERM);
+    dev.signal(Signal::CONT);
+    reported(&stopped, 130, &["interrupted", "nothing was written"]);
+}
+
+/// Waits until a keyspace contains a key.
+fn first_key(dev: &DevProcess, keyspace: &str) {
+    runtime().block_on(async {
+        let client = Client::connect(Config::new(dev.router.clone())).await.unwrap();
+        let end = Instant::now() + WITHIN;
+        loop {
+            let rows = client.keyspace(keyspace).scan(Range::all()).limit(1).rows();
+            // At first, the keyspace does not exist.
+            let found: Result<Vec<_>, _> = rows.try_collect().await;
+            if found.is_ok_and(|rows| !rows.is_empty()) {
+                return;
+            }
+            assert!(Instant::now() < end, "'{keyspace}' has no key after {WITHIN:?}");
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    });
+}
+
+/// Runs `fulcrum backup create` in a shell after the commands `before`. With `unshared`, the shell has its own mount
+/// namespace.
+fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) -> Output {
+    let script = format!("{before}\n\"$@\"; code=$?; ls -A \"$ROOM\"; exit $code");
+    let mut command = match unshared {
+        true => Command::new("unshare"),
+        false => Command::new("sh"),
+    };
+    if unshared {
+        command.args(["-Urm", "sh"]);
+    }
+    command
+        .args(["-c", &script, "sh", FULCRUM, "backup", "create"])
+        .arg(directory)
+        .env("FULCRUM_ROUTER", &dev.router)
+        .env("ROOM", directory.parent().unwrap())
+        .output()
+        .unwrap()
+}
+
+#[test]
+fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = filled(folder.path(), KEYS);
+    let room = folder.path().join("room");
+    fs::create_dir(&room).unwrap();
+    let backup = room.join("backup");
+    // `ulimit -f` counts blocks of 512 or 1024 bytes, depending on the shell. Either limit is smaller than the data of
+    // any group. Without a handler, the signal for this limit ends the process.
+    let full = in_shell(&dev, false, "ulimit -f 32", &backup);
+    reported(&full, 1, &["group-", ".data", "room", "was removed"]);
+    assert_eq!(text(&full.stdout), "", "the directory is not empty");
+    is_free(&dev);
+
+    // The data of a group never fits into 64 KiB. With 300 KiB, the disk is full at the third file.
+    for size in ["64k", "300k"] {
+        let small = format!("mount -t tmpfs -o size={size} none \"$ROOM\" || exit 77");
+        let full = in_shell(&dev, true, &small, &backup);
+        if matches!(full.status.code(), None | Some(77)) || text(&full.stderr).contains("unshare:") {
+            eprintln!(
+                "SKIPPED: a small file system needs `unshare -Urm` and a mount in it: {}",
+                text(&full.stderr)
+            );
+            return the_next_backup_succeeds(&dev, &backup);
+        }
+        reported(&full, 1, &["group-", ".data", "No space left", "was removed"]);
+        assert_eq!(text(&full.stdout), "", "the directory is not empty");
+        is_free(&dev);
+    }
+    let read_only = in_shell(&dev, true, "mount -t tmpfs -o ro none \"$ROOM\"", &backup);
+    reported(&read_only, 1, &["backup.partial", "Read-only"]);
+    the_next_backup_succeeds(&dev, &backup);
+}
+
+/// Also tests a directory that is removed while the backup is being written.
+#[test]
+fn unusable_directories_are_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dev, folder) = (filled(folder.path(), KEYS), folder.path());
+    let file = folder.join("file");
+    fs::write(&file, "precious").unwrap();
+    let empty = folder.join("empty");
+    fs::create_dir(&empty).unwrap();
+    let unfit = [
+        (file.clone(), "already exists"),
+        (empty.clone(), "already exists"),
+        (folder.join("nowhere").join("backup"), "nowhere"),
+        (file.join("backup"), "file"),
+    ];
+    for (directory, why) in unfit {
+        let refused = dev.run(&["backup", "create", &shown(&directory)]);
+        reported(&refused, 1, &["cannot create the backup", why]);
+    }
+    assert_eq!(dev.exit(&["backup", "verify", &shown(&file)]), Some(1));
+    assert_eq!(fs::read_to_string(&file).unwrap(), "precious");
+    assert_eq!(fs::read_dir(&empty).unwrap().count(), 0);
+
+    let backup = folder.join("vanishes");
+    let child = begin(&dev.router, &["backup", "create", &shown(&backup), "--rate", "400000"]);
+    until("the backup is in progress", WITHIN, || has_data_file(&partial(&backup)));
+    fs::remove_dir_all(partial(&backup)).unwrap();
+    reported(
+        &child.wait_with_output().unwrap(),
+        1,
+        &["vanishes.partial", "No such file"],
+    );
+    leaves_nothing(&backup);
+    is_free(&dev);
+    dev.kill();
+}
+
+/// Returns the address of a proxy that stops forwarding responses after this many bytes. It forwards all requests.
+fn stalling(router: &str, bytes: u64) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let router = router.to_owned();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let (client, server) = (client.unwrap(), TcpStream::connect(&router).unwrap());
+            let (mut requests, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            std::thread::spawn(move || io::copy(&mut requests, &mut to_server));
+            std::thread::spawn(move || {
+                let _ = io::copy(&mut (&server).take(bytes), &mut &client);
+                std::thread::park();
+            });
+        }
+    });
+    address
+}
+
+#[test]
+fn an_interrupted_export_leaves_no_partial_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = filled(folder.path(), KEYS);
+    let router = stalling(&dev.router, 64 * 1024);
+    let out = folder.path().join("out");
+    fs::create_dir(&out).unwrap();
+    let files = || fs::read_dir(&out).unwrap().count();
+    for signal in [Signal::INT, Signal::TERM] {
+        let child = begin(&router, &["export", "orders", &shown(&out.join("orders.tsv"))]);
+        until("the export is in progress", WITHIN, || files() == 1);
+        until("the command handles signals", WITHIN, || catches(&child, Signal::TERM));
+        reported(&signalled(child, signal), 130, &["interrupted", "orders.tsv"]);
+        assert_eq!(files(), 0, "{signal:?}");
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests that records are unchanged after export and import. Devices, pipes and links stay what they are when an export
+//! writes to them.
+
+use crate::support::{DevProcess, fulcrum, text};
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::process::Command;
+
+#[test]
+fn records_are_unchanged_after_export_and_import() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    for (keyspace, mode) in [("from", "sync"), ("to", "sync"), ("fast", "async")] {
+        dev.ok(&["keyspace", "create", keyspace, "--mode", mode]);
+    }
+    a_read_without_a_session_finds_the_last_write(&dev);
+    exports_can_be_imported(&dev, folder.path());
+    values_are_imported_unchanged(&dev);
+    devices_pipes_and_links_are_not_replaced(&dev, folder.path());
+}
+
+fn a_read_without_a_session_finds_the_last_write(dev: &DevProcess) {
+    for number in 0..20 {
+        let key = format!("k{number}");
+        let put = dev.json(&["put", "fast", &key, "v"]);
+        assert!(
+            put["idempotency"]["client"].is_string(),
+            "jq would round a number: {put}"
+        );
+        let got = dev.json(&["get", "fast", &key]);
+        assert_eq!(got["value"], "v", "{got}");
+        assert_eq!(
+            (&got["receipt"]["achieved"], &got["receipt"]["role"]),
+            (&json!("session"), &json!("primary"))
+        );
+    }
+}
+
+fn exports_can_be_imported(dev: &DevProcess, folder: &Path) {
+    dev.ok(&["put", "from", "{\"a\": 1}", ""]);
+    dev.ok(&["put", "from", "00ff0a0d09", "ff000a0d5c", "--hex-key", "--hex"]);
+    dev.ok(&["put", "from", "ключ 🗝 ", "zwei\nZeilen\r"]);
+    dev.ok(&["put", "from", "lease", "v", "--ttl", "1d12h"]);
+    let expires = dev.json(&["get", "from", "lease"])["expires_at_ms"].clone();
+    assert!(expires.is_u64(), "{expires}");
+    for name in ["x.tsv", "x.jsonl", "x.tsv.gz"] {
+        let (before, after) = (folder.join(name), folder.join(format!("again-{name}")));
+        dev.ok(&["export", "from", before.to_str().unwrap()]);
+        dev.ok(&["import", "to", before.to_str().unwrap()]);
+        dev.ok(&["export", "to", after.to_str().unwrap()]);
+        assert!(fs::read(&before).unwrap() == fs::read(&after).unwrap(), "{name}");
+        assert_eq!(dev.json(&["get", "to", "lease"])["expires_at_ms"], expires);
+        dev.ok(&["keyspace", "drop", "to", "--yes"]);
+        dev.ok(&["keyspace", "create", "to"]);
+    }
+}
+
+fn values_are_imported_unchanged(dev: &DevProcess) {
+    let import = |lines: &str| fulcrum(&dev.router, &["import", "to", "-", "--batch", "2"], lines.as_bytes());
+    let numbers =
+        "\u{feff}{\"key\":\"n\",\"value\":12345678901234567890.10}\n{\"key\":\"o\",\"value\":{\"b\":1, \"a\":null}}\n";
+    let imported = import(numbers);
+    assert!(imported.status.success(), "{imported:?}");
+    assert_eq!(dev.ok(&["get", "to", "n"]), "12345678901234567890.10\n");
+    assert_eq!(dev.ok(&["get", "to", "o"]), "{\"b\":1, \"a\":null}\n");
+    let twice = import("{\"key\":\"n\",\"key\":\"m\",\"value\":\"v\"}\n");
+    assert!(text(&twice.stderr).contains("duplicate field"), "{twice:?}");
+
+    let lines: String = (0..500).map(|n| format!("same\t{n}\nother{n}\t{n}\n")).collect();
+    assert!(import(&lines).status.success());
+    assert_eq!(dev.ok(&["get", "to", "same"]), "499\n", "the last line wins");
+}
+
+fn devices_pipes_and_links_are_not_replaced(dev: &DevProcess, folder: &Path) {
+    let path = |name: &str| folder.join(name);
+    let export = |name: &str| dev.ok(&["export", "from", path(name).to_str().unwrap(), "--format", "jsonl"]);
+    std::os::unix::fs::symlink("target", path("link")).unwrap();
+    export("link");
+    assert!(path("link").is_symlink());
+    let exported = fs::read_to_string(path("target")).unwrap();
+    assert_eq!(exported.lines().count(), 4, "{exported}");
+
+    assert!(Command::new("mkfifo").arg(path("pipe")).status().unwrap().success());
+    let reader = std::thread::spawn({
+        let pipe = path("pipe");
+        move || fs::read_to_string(pipe).unwrap()
+    });
+    export("pipe");
+    assert_eq!(reader.join().unwrap(), exported);
+    assert!(fs::symlink_metadata(path("pipe")).unwrap().file_type().is_fifo());
+    assert_eq!(
+        dev.ok(&["export", "from", "/dev/stdout", "--format", "jsonl"]),
+        exported
+    );
+}

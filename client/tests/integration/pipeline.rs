@@ -1,0 +1,81 @@
+//! Tests that a pipeline answers every request, even if its stream breaks.
+
+use crate::support::{Reaction, connected};
+#[allow(dead_code, reason = "each test file uses a part of it")]
+use fulcrum_client::{ErrorAction, RequestError};
+use std::time::Duration;
+
+#[tokio::test]
+async fn each_response_reaches_its_request() {
+    let (_fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
+    let mut pending = Vec::new();
+    for n in 0..3_000 {
+        pending.push(
+            orders
+                .put(format!("{n:04}"), format!("v{n}"))
+                .submit(&pipeline)
+                .await
+                .unwrap(),
+        );
+    }
+    for written in pending {
+        assert!(written.await.unwrap().applied());
+    }
+    let mut pending = Vec::new();
+    for n in 0..3_000 {
+        pending.push((n, orders.get(format!("{n:04}")).submit(&pipeline).await.unwrap()));
+    }
+    for (n, got) in pending {
+        assert_eq!(got.await.unwrap().value.unwrap().value, format!("v{n}"));
+    }
+}
+
+#[tokio::test]
+async fn a_broken_stream_is_reopened_and_no_write_is_applied_twice() {
+    let (fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
+    let error = RequestError::NotReady;
+    fake.react([
+        Reaction::Answer,
+        Reaction::Lose,
+        Reaction::Refuse(error),
+        Reaction::Lose,
+    ]);
+    let mut pending = Vec::new();
+    for n in 0..20 {
+        pending.push(orders.put(format!("{n}"), "v").submit(&pipeline).await.unwrap());
+    }
+    for written in pending {
+        assert!(written.await.unwrap().applied());
+    }
+    fake.with(|state| {
+        assert_eq!((state.index, state.applied.len()), (20, 20));
+        assert!(state.writes.len() > 20, "some writes were sent twice");
+    });
+}
+
+#[tokio::test]
+async fn requests_without_a_response_fail_at_their_deadline() {
+    let (fake, client) = connected().await;
+    let (pipeline, orders) = (client.pipeline(), client.keyspace("k"));
+    fake.react([Reaction::Hang, Reaction::Hang]);
+    let short = Duration::from_millis(100);
+    let got = orders.get("a").within(short).submit(&pipeline).await.unwrap();
+    let written = orders.put("a", "v").within(short).submit(&pipeline).await.unwrap();
+    assert_eq!(got.await.unwrap_err().action(), ErrorAction::Retry);
+    assert_eq!(written.await.unwrap_err().action(), ErrorAction::CheckOutcome);
+    assert!(
+        orders.get("a").submit(&pipeline).await.unwrap().await.is_ok(),
+        "the stream still works"
+    );
+}
+
+#[tokio::test]
+async fn submitted_requests_complete_after_the_pipeline_is_dropped() {
+    let (_fake, client) = connected().await;
+    let pipeline = client.pipeline();
+    let written = client.keyspace("k").put("a", "v").submit(&pipeline).await.unwrap();
+    drop(pipeline);
+    assert!(written.await.unwrap().applied());
+}

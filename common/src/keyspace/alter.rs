@@ -1,0 +1,265 @@
+//! Changes the options of a keyspace while it serves.
+//!
+//! A keyspace never promises more than all of its groups provide. Options that promise less therefore apply before the
+//! groups change. Options that promise more apply after the last group has changed.
+//!
+//! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change is
+//! complete. The cluster map holds all state, so any router can continue after a crash.
+
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
+use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
+
+/// What operators have changed since the keyspace was created.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Alteration {
+    /// The options that the keyspace is changing to. `None` if no change is in progress.
+    pub becoming: Option<KeyspaceOptions>,
+    /// The mode with which the keyspace was created. Set at the first mode change.
+    pub initial_mode: Option<Mode>,
+    /// The last mode change that was requested from the groups.
+    pub mode_change: Option<ModeChange>,
+}
+
+impl KeyspaceSpec {
+    /// Applies the given options to `current`. An option that is not given and has its default value gets the default of
+    /// the new mode and replication factor.
+    fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
+        let changeable = KeyspaceSpec {
+            mode: self.mode.clone(),
+            replication_factor: self.replication_factor,
+            default_level: self.default_level.clone(),
+            min_in_sync: self.min_in_sync,
+            ..KeyspaceSpec::default()
+        };
+        if *self != changeable {
+            let reason = "only mode, replication_factor, default_level and min_in_sync can be changed";
+            return Err(value("options", reason));
+        }
+        let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
+        let own_level = Some(current.default_level).filter(|level| *level != defaults.default_level);
+        let mode = self.mode.clone().unwrap_or_else(|| current.mode.to_string());
+        let is_voting = mode.parse().is_ok_and(Mode::is_voting);
+        let own_min = Some(current.min_in_sync).filter(|min| *min != defaults.min_in_sync && !is_voting);
+        let chosen = KeyspaceSpec {
+            mode: Some(mode),
+            replication_factor: self.replication_factor.or(Some(current.replication_factor)),
+            default_level: changeable.default_level.or(own_level.map(|level| level.to_string())),
+            min_in_sync: self.min_in_sync.or(own_min),
+            ..KeyspaceSpec::default()
+        }
+        .resolve()?;
+        let options = KeyspaceOptions {
+            mode: chosen.mode,
+            replication_factor: chosen.replication_factor,
+            default_level: chosen.default_level,
+            min_in_sync: chosen.min_in_sync,
+            ..current.clone()
+        };
+        options.validate()?;
+        Ok(options)
+    }
+}
+
+impl Keyspace {
+    /// The mode with which the keyspace was created.
+    #[must_use]
+    pub fn initial_mode(&self) -> Mode {
+        self.alteration.initial_mode.unwrap_or(self.options.mode)
+    }
+
+    /// The options that apply when the change in progress is complete. Without a change, the current options.
+    #[must_use]
+    pub fn target(&self) -> &KeyspaceOptions {
+        self.alteration.becoming.as_ref().unwrap_or(&self.options)
+    }
+
+    /// Whether the groups can hold locks and decisions of transactions. A keyspace that has changed to `async` accepts
+    /// no new transactions, but it finishes the earlier ones and reports their outcomes.
+    #[must_use]
+    pub fn may_hold_transactions(&self) -> bool {
+        !self.options.mode.may_lose_writes() || self.alteration.mode_change.is_some()
+    }
+
+    /// The mode that the groups have or are changing to.
+    fn requested_mode(&self) -> Mode {
+        self.alteration
+            .mode_change
+            .map_or(self.options.mode, |change| change.to)
+    }
+
+    /// Begins a change, or amends the change in progress.
+    ///
+    /// # Errors
+    /// The new options are invalid, or the groups cannot change to the new mode. The keyspace is then unchanged.
+    pub fn begin_alter(&mut self, spec: &KeyspaceSpec) -> Result<(), OptionsError> {
+        let target = spec.applied_to(self.target())?;
+        let (from, to) = (self.requested_mode(), target.mode);
+        if from.is_voting() && !to.is_voting() {
+            let reason = format!("a keyspace cannot change from {from} to {to}; copy its data to a new keyspace");
+            return Err(value("mode", reason));
+        }
+        let options = &mut self.options;
+        options.replication_factor = options.replication_factor.min(target.replication_factor);
+        options.min_in_sync = options.min_in_sync.min(target.min_in_sync);
+        if target.default_level != Level::Linearizable || !options.mode.may_lose_writes() {
+            options.default_level = target.default_level;
+        }
+        if *options != target || self.alteration.becoming.is_some() {
+            self.alteration.becoming = Some(target);
+        }
+        Ok(())
+    }
+
+    /// Whether the change in progress waits for the group with this configuration.
+    fn waits_for(&self, group: &GroupConfiguration) -> bool {
+        let (now, target) = (&self.options, self.target());
+        let members = group.replicas.iter().filter(|node| group.is_in_sync(**node)).count();
+        let lacks = |old: u32, new: u32| new > old && members < new as usize;
+        group.mode_change != self.alteration.mode_change
+            || lacks(now.replication_factor, target.replication_factor)
+            || lacks(now.min_in_sync, target.min_in_sync)
+    }
+
+    /// Takes the next step of the change in progress, if the configurations of the groups allow it. Returns whether the
+    /// keyspace has changed.
+    pub fn continue_alter(&mut self, groups: &[GroupConfiguration]) -> bool {
+        let Some(target) = self.alteration.becoming.clone() else {
+            return false;
+        };
+        let from = self.requested_mode();
+        let next = if from.can_change_to(target.mode) {
+            target.mode
+        } else {
+            Mode::Sync
+        };
+        // Only groups in `sync` can begin to vote, and the operator cannot cancel this step.
+        let begins_voting = next.is_voting() && !from.is_voting();
+        let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
+        let waits = groups.iter().any(|group| self.waits_for(group));
+        if (next == from && waits) || (begins_voting && (waits || !groups.iter().all(is_whole))) {
+            return false;
+        }
+        if next == from {
+            self.options = target;
+            self.alteration.becoming = None;
+            return true;
+        }
+        self.alteration.initial_mode = Some(self.initial_mode());
+        let number = ModeChange::number_of(self.alteration.mode_change) + 1;
+        self.alteration.mode_change = Some(ModeChange { number, to: next });
+        if next.may_lose_writes() {
+            self.options.mode = next;
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::map::SlotTable;
+    use fulcrum_types::{Fsync, GroupId, KeyspaceId, Member, NodeId, SLOTS};
+
+    fn keyspace(mode: Mode) -> Keyspace {
+        Keyspace {
+            id: KeyspaceId(1),
+            name: "a".into(),
+            options: KeyspaceOptions::of(mode, 3),
+            slots: SlotTable::from_ranges(&[(0, SLOTS, GroupId(1))]).unwrap(),
+            dropping: false,
+            alteration: Alteration::default(),
+        }
+    }
+
+    fn alter(keyspace: &mut Keyspace, set: impl FnOnce(&mut KeyspaceSpec)) -> Result<(), String> {
+        let mut spec = KeyspaceSpec::default();
+        set(&mut spec);
+        keyspace.begin_alter(&spec).map_err(|error| error.to_string())
+    }
+
+    fn change_mode(keyspace: &mut Keyspace, mode: &str) -> Result<(), String> {
+        alter(keyspace, |spec| spec.mode = Some(mode.into()))
+    }
+
+    /// A group that has carried out the last requested change.
+    fn group(keyspace: &Keyspace, in_sync: u64) -> GroupConfiguration {
+        GroupConfiguration {
+            replicas: (1..=in_sync.max(3)).map(NodeId).collect(),
+            in_sync: (1..=in_sync).map(|node| Member::new(node, node)).collect(),
+            mode_change: keyspace.alteration.mode_change,
+            ..GroupConfiguration::default()
+        }
+    }
+
+    #[test]
+    fn async_changes_to_raft_through_sync_and_promises_more_only_at_the_end() {
+        let mut k = keyspace(Mode::Async);
+        change_mode(&mut k, "raft").unwrap();
+        for step in [Mode::Sync, Mode::Raft] {
+            let behind = group(&k, 3);
+            assert!(k.continue_alter(&[group(&k, 3)]));
+            assert_eq!(k.requested_mode(), step);
+            assert!(!k.continue_alter(&[group(&k, 3), behind]));
+            assert_eq!(k.options, KeyspaceOptions::of(Mode::Async, 3));
+        }
+        assert!(k.continue_alter(&[group(&k, 3)]));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Raft, 3));
+        assert_eq!((k.initial_mode(), k.alteration.becoming), (Mode::Async, None));
+    }
+
+    #[test]
+    fn a_cancelled_change_to_async_promises_more_only_when_the_groups_confirm_it() {
+        let mut k = keyspace(Mode::Sync);
+        let unchanged = [group(&k, 3)];
+        change_mode(&mut k, "async").unwrap();
+        assert!(k.continue_alter(&unchanged));
+        change_mode(&mut k, "sync").unwrap();
+        assert!(k.continue_alter(&unchanged));
+        // A primary with the previous map can still change its group to `async`.
+        assert!(!k.continue_alter(&unchanged));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Async, 3));
+        assert!(k.continue_alter(&[group(&k, 3)]));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Sync, 3));
+    }
+
+    #[test]
+    fn a_change_to_raft_can_be_cancelled_while_a_replica_is_missing() {
+        let mut k = keyspace(Mode::Sync);
+        change_mode(&mut k, "raft").unwrap();
+        assert!(!k.continue_alter(&[group(&k, 2)]));
+        change_mode(&mut k, "sync").unwrap();
+        assert!(k.continue_alter(&[group(&k, 2)]));
+        assert_eq!(k, keyspace(Mode::Sync));
+    }
+
+    #[test]
+    fn lower_numbers_apply_at_once_and_higher_ones_wait_for_the_replicas() {
+        let mut k = keyspace(Mode::Raft);
+        alter(&mut k, |spec| spec.replication_factor = Some(5)).unwrap();
+        assert!(!k.continue_alter(&[group(&k, 4)]));
+        assert!(k.continue_alter(&[group(&k, 5)]));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Raft, 5));
+        alter(&mut k, |spec| spec.replication_factor = Some(3)).unwrap();
+        assert_eq!(k, keyspace(Mode::Raft));
+    }
+
+    #[test]
+    fn impossible_changes_are_rejected_and_change_nothing() {
+        let mut k = keyspace(Mode::Raft);
+        assert!(change_mode(&mut k, "sync").unwrap_err().contains("from raft to sync"));
+        assert!(
+            alter(&mut k, |spec| spec.replication_factor = Some(4))
+                .unwrap_err()
+                .contains("use 3 or 5")
+        );
+        assert!(
+            alter(&mut k, |spec| spec.groups = Some(2))
+                .unwrap_err()
+                .contains("can be changed")
+        );
+        assert_eq!(k, keyspace(Mode::Raft));
+        let mut k = keyspace(Mode::Sync);
+        k.options.fsync = Fsync::Never;
+        assert!(change_mode(&mut k, "raft").unwrap_err().contains("fsync = always"));
+    }
+}

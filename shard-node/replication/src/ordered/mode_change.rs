@@ -1,0 +1,126 @@
+//! Changes the replication mode of a group while it serves.
+//!
+//! The cluster map requests a change ([`crate::Options::mode_change`]). The primary carries it out with one new
+//! configuration. The mode of a replica is always that of the newest configuration that it knows.
+//!
+//! | from, to | how |
+//! | --- | --- |
+//! | `async` to `sync` | commits wait for all members; once they hold all committed entries, a compare-and-swap |
+//! | `sync` to `async` | a compare-and-swap |
+//! | `sync` to `raft` or `paxos` | a compare-and-swap; all members hold all committed entries, so each majority does |
+//! | between `raft` and `paxos` | like a change of the voters (`voting::voters`) |
+//!
+//! # Rules
+//! Golden scripts (`mode_N_*`) refer to these rules by number.
+//!
+//! - Mode rule 1: the primary proposes a change only while all replicas are in sync and hold all committed entries.
+//! - Mode rule 2: while the outcome of the compare-and-swap is unknown, commits wait for all members.
+//! - Mode rule 3: a replica that has missed a change gets the new configuration before it processes other messages.
+//! - Mode rule 4: after a change to `async`, entries that were ordered in `sync` and steps of transactions must not be
+//!   lost. Commits wait until all members hold them, and a learner needs them to join.
+//! - Mode rule 5: a request with a lower number than the last change has no effect.
+
+use super::body::Body;
+use super::core::OrderedReplica;
+use crate::contract::{Effect, Message};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, Index, Mode, ModeChange, Mono, NodeId, Now};
+
+impl OrderedReplica {
+    pub(super) fn mode(&self) -> Mode {
+        self.mode_of(&self.hard.configuration)
+    }
+
+    pub(super) fn mode_of(&self, configuration: &GroupConfiguration) -> Mode {
+        configuration.mode(self.options.mode)
+    }
+
+    pub(super) fn mode_change_number(&self) -> u64 {
+        ModeChange::number_of(self.hard.configuration.mode_change)
+    }
+
+    /// The requested change, unless the group has carried it out or cannot do so (mode rule 5).
+    pub(super) fn pending_mode_change(&self) -> Option<ModeChange> {
+        let change = self.options.mode_change?;
+        (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
+    }
+
+    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (mode rule 1). No other change
+    /// of the configuration may be unsettled.
+    pub(super) fn propose_mode_change(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let Some(change) = self.pending_mode_change() else {
+            return;
+        };
+        let held = self.reached(self.disk.persisted(), Index::ZERO, |peer| peer.persisted);
+        // A change to the current mode cancels an earlier request. It must also succeed while replicas are missing.
+        let cancels = change.to == self.mode();
+        if !cancels && (!self.are_all_replicas_close(now.mono) || held < self.commit) {
+            return;
+        }
+        let mut next = self.hard.configuration.clone();
+        next.mode_change = Some(change);
+        if change.to.is_voting() {
+            next.version = ConfigVersion::first_of(next.epoch);
+        }
+        if self.is_async() && !cancels {
+            next.left_async_in = next.epoch;
+        }
+        self.compare_and_swap(now, next, effects);
+    }
+
+    /// Whether all replicas are in the in-sync set, answer, and lack only a few entries.
+    fn are_all_replicas_close(&self, now: Mono) -> bool {
+        let Some(primary) = self.primary.as_ref().filter(|p| p.ready) else {
+            return false;
+        };
+        let (c, last) = (&self.hard.configuration, self.log.last().index);
+        primary.peers.values().all(|peer| {
+            c.in_sync.iter().any(|member| peer.is(*member)) && peer.is_near(now, last, c.version, &self.options)
+        })
+    }
+
+    /// Whether a primary in `async` must commit as in `sync` for now (mode rules 1, 2 and 4).
+    pub(super) fn must_wait_for_members(&self, now: Mono) -> bool {
+        let is_requested = self.pending_mode_change().is_some_and(|change| change.to == Mode::Sync);
+        let is_proposed = self.changes.proposals().any(|c| self.mode_of(c) == Mode::Sync);
+        let barrier = self.primary.as_ref().map_or(Index::ZERO, |p| p.barrier);
+        let protects = self.hard.configuration.mode_change.is_some()
+            && self.commit < barrier
+            && !self.reached(true, false, |peer| peer.persisted >= barrier);
+        (is_requested && self.are_all_replicas_close(now)) || is_proposed || protects
+    }
+
+    /// Applies mode rule 4 if `next` changes the group from `sync` to `async`.
+    pub(super) fn protect_entries_of_old_mode(&mut self, next: &GroupConfiguration) {
+        if !self.is_async() && self.mode_of(next) == Mode::Async {
+            self.protect_log();
+        }
+    }
+
+    /// Makes all members hold the current log before `async` commits continue (mode rule 4).
+    pub(super) fn protect_log(&mut self) {
+        if let Some(primary) = &mut self.primary {
+            primary.barrier = self.log.last().index;
+        }
+    }
+
+    /// Exchanges configurations if the sender or this replica has missed a mode change (mode rule 3). Returns whether
+    /// this replica may process the message.
+    ///
+    /// A replica in the old mode would misread the message. For example, a `sync` backup that lacks a committed entry
+    /// concludes that its disk has reverted, but in the other modes this is normal.
+    pub(super) fn agree_on_mode(&self, now: Now, from: NodeId, message: &Message, effects: &mut Vec<Effect>) -> bool {
+        if message.header.mode_change == self.mode_change_number() {
+            return true;
+        }
+        let is_behind = message.header.version > self.hard.configuration.version;
+        match (is_behind, &message.body) {
+            (true, Body::Stale { .. }) => true,
+            // The replica that is behind sends its old configuration, and the other one answers with the new one.
+            (true, _) | (false, Body::Stale { .. }) => {
+                self.send_configuration(now, from, effects);
+                !is_behind
+            }
+            (false, _) => true,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! End-to-end tests of shard-nodes in one process, with real sockets and disks.
+
+use crate::support::{Cluster, get, put, wait_for};
+use fulcrum_common::KeyspaceOptions;
+use fulcrum_common::wire::v1;
+use fulcrum_types::Mode;
+use std::time::Duration;
+use tokio::time::Instant;
+
+fn sync() -> KeyspaceOptions {
+    KeyspaceOptions::of(Mode::Sync, 3)
+}
+
+fn value(answer: &v1::GetResponse) -> Option<&[u8]> {
+    answer.value.as_ref().map(|value| &*value.value)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_is_replicated_and_its_receipts_prove_it() {
+    let cluster = Cluster::start(3).await;
+    cluster.create("users", sync()).await;
+    cluster.all_in_sync().await;
+    let primary = cluster.write("users", "k", "v").await;
+    let answer = cluster
+        .kv(primary)
+        .await
+        .put(put("users", "k", "w"))
+        .await
+        .unwrap()
+        .into_inner();
+    let receipt = answer.receipt.unwrap();
+    assert!(receipt.durable, "{receipt:?}");
+    assert_eq!((receipt.replica, receipt.acknowledged_by), (primary, vec![1, 2, 3]));
+
+    let (node, answer) = cluster.read("users", "k").await;
+    assert_eq!((node, value(&answer)), (primary, Some(&b"w"[..])));
+    let receipt = answer.receipt.unwrap();
+    assert_eq!(receipt.basis(), v1::StalenessBasis::Lease);
+    let missing = cluster
+        .kv(primary)
+        .await
+        .get(get("users", "none"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(value(&missing), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crashed_primary_is_replaced_and_can_return() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("users", sync()).await;
+    cluster.all_in_sync().await;
+    let mut primary = 0;
+    for i in 0..50 {
+        primary = cluster.write("users", &format!("k{i}"), &format!("v{i}")).await;
+    }
+    let crashed = Instant::now();
+    cluster.nodes.remove(&primary).unwrap().crash().await;
+    let successor = cluster.write("users", "after", "crash").await;
+    let took = crashed.elapsed();
+    assert_ne!(successor, primary);
+    assert!(took < Duration::from_secs(3), "failover took {took:?}");
+    for i in 0..50 {
+        let (_, answer) = cluster.read("users", &format!("k{i}")).await;
+        assert_eq!(value(&answer), Some(format!("v{i}").as_bytes()));
+    }
+    cluster.start_node(primary).await;
+    cluster.all_in_sync().await;
+    let (_, answer) = cluster.read("users", "after").await;
+    assert_eq!(value(&answer), Some(&b"crash"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_transfers_the_primary_role_first() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("users", sync()).await;
+    cluster.all_in_sync().await;
+    let primary = cluster.write("users", "k", "v").await;
+    let asked = Instant::now();
+    cluster.nodes.remove(&primary).unwrap().shutdown().await.unwrap();
+    let successor = cluster.write("users", "k", "w").await;
+    assert_ne!(successor, primary);
+    // A planned transfer does not wait until the grace period (1.3 s) has expired.
+    assert!(
+        asked.elapsed() < Duration::from_millis(1400),
+        "the transfer took {:?}",
+        asked.elapsed()
+    );
+    let left = cluster.store.live_nodes().await.unwrap();
+    assert!(!left.contains(&fulcrum_types::NodeId(primary)), "{left:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partitioned_backup_leaves_the_in_sync_set_and_returns() {
+    let cluster = Cluster::start(3).await;
+    cluster.create("users", sync()).await;
+    cluster.all_in_sync().await;
+    let primary = cluster.write("users", "k", "old").await;
+    let backup = primary % 3 + 1;
+    cluster.network.partition_between(primary.into(), backup.into());
+    let acknowledged_by = wait_for("a write without the backup", || async {
+        let written = cluster.kv(primary).await.put(put("users", "k", "new")).await.ok()?;
+        Some(written.into_inner().receipt?.acknowledged_by)
+    })
+    .await;
+    assert!(
+        !acknowledged_by.contains(&backup) && acknowledged_by.len() == 2,
+        "{acknowledged_by:?}"
+    );
+    cluster.network.heal();
+    cluster.all_in_sync().await;
+    let (_, answer) = cluster.read("users", "k").await;
+    assert_eq!(value(&answer), Some(&b"new"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_writes_survive_a_crash_and_a_shutdown_of_all_nodes() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.create("users", sync()).await;
+    cluster.all_in_sync().await;
+    cluster.write("users", "k", "v").await;
+    for node in std::mem::take(&mut cluster.nodes).into_values() {
+        node.crash().await;
+    }
+    for node in 1..=3 {
+        cluster.start_node(node).await;
+    }
+    let (_, answer) = cluster.read("users", "k").await;
+    assert_eq!(value(&answer), Some(&b"v"[..]));
+    cluster.write("users", "k", "w").await;
+    for node in std::mem::take(&mut cluster.nodes).into_values() {
+        node.shutdown().await.unwrap();
+    }
+    for node in 1..=3 {
+        cluster.start_node(node).await;
+    }
+    let (_, answer) = cluster.read("users", "k").await;
+    assert_eq!(value(&answer), Some(&b"w"[..]));
+    cluster.all_in_sync().await;
+}

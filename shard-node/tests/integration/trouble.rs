@@ -1,0 +1,223 @@
+//! Tests of failed starts and invalid input. Each must cause a specific error and no damage.
+
+use crate::support::{Cluster, channel};
+use fulcrum_common::sockets::ReservedPort;
+use fulcrum_common::wire::internal::peer_batch::Hello;
+use fulcrum_common::wire::internal::peer_client::PeerClient;
+use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
+use fulcrum_common::{Clock, KeyspaceOptions, StartError, SystemClock};
+use fulcrum_shard_node::{ShardNode, ShardNodeConfig};
+use fulcrum_types::{Mode, Now};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+async fn refused(cluster: &Cluster, config: ShardNodeConfig) -> StartError {
+    let started = ShardNode::start(config, Arc::new(cluster.metadata.clone()), Arc::new(SystemClock)).await;
+    started.err().expect("the node must not start")
+}
+
+/// A clock that checks at each call whether the starting node already accepts connections.
+struct ConnectionProbe {
+    at: SocketAddr,
+    accepted: Mutex<Vec<bool>>,
+}
+
+impl Clock for ConnectionProbe {
+    fn now(&self) -> Now {
+        let taken = std::net::TcpStream::connect(self.at).is_ok();
+        self.accepted.lock().unwrap().push(taken);
+        SystemClock.now()
+    }
+}
+
+/// Opening the data can take a while. A client that connected in the meantime would wait, although another replica
+/// could answer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_accepts_no_connections_before_its_data_is_open() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.nodes.remove(&2).unwrap().shutdown().await.unwrap();
+    let port = ReservedPort::any().unwrap();
+    let clock = Arc::new(ConnectionProbe {
+        at: port.address().unwrap(),
+        accepted: Mutex::default(),
+    });
+    let config = ShardNodeConfig {
+        listen: clock.at,
+        ..cluster.config(2)
+    };
+    let node = ShardNode::start(config, Arc::new(cluster.metadata.clone()), clock.clone())
+        .await
+        .unwrap();
+    std::net::TcpStream::connect(clock.at).expect("a started node must accept connections");
+    node.shutdown().await.unwrap();
+    let accepted = clock.accepted.lock().unwrap();
+    assert_eq!(accepted.first(), Some(&false), "{accepted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_failed_start_has_its_own_error() {
+    let mut cluster = Cluster::start(2).await;
+    let taken = cluster.nodes[&1].local_addr();
+    let error = refused(
+        &cluster,
+        ShardNodeConfig {
+            listen: taken,
+            ..cluster.config(2)
+        },
+    )
+    .await;
+    assert!(
+        matches!(&error, StartError::PortInUse { address, .. } if *address == taken.to_string()),
+        "{error}"
+    );
+
+    let error = refused(&cluster, cluster.config(1)).await;
+    assert!(matches!(error, StartError::DirectoryLocked { .. }), "{error}");
+
+    cluster.nodes.remove(&1).unwrap().shutdown().await.unwrap();
+    let other = ShardNodeConfig {
+        cluster_id: "other".into(),
+        ..cluster.config(1)
+    };
+    let error = refused(&cluster, other).await;
+    assert!(
+        matches!(&error, StartError::OtherCluster { found, .. } if found == "test"),
+        "{error}"
+    );
+
+    let other_node = ShardNodeConfig {
+        node: 9,
+        ..cluster.config(1)
+    };
+    let error = refused(&cluster, other_node).await.to_string();
+    assert!(
+        error.contains("belongs to node") && error.contains("node id"),
+        "{error}"
+    );
+
+    let without_id = ShardNodeConfig {
+        node: 0,
+        ..cluster.config(1)
+    };
+    let error = refused(&cluster, without_id).await;
+    assert!(
+        matches!(&error, StartError::Config(reason) if reason.contains("node")),
+        "{error}"
+    );
+
+    // The failed starts did no damage.
+    cluster.start_node(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_bytes_on_the_port_do_not_stop_the_node() {
+    let cluster = Cluster::start(1).await;
+    cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
+    let address = cluster.nodes[&1].local_addr();
+    let mut state = 0x2545_f491_4f6c_dd1d_u64;
+    for round in 0..64 {
+        let mut noise: Vec<u8> = Vec::new();
+        if round % 2 == 0 {
+            noise.extend(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
+        }
+        for _ in 0..round * 8 {
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            noise.extend(state.to_le_bytes());
+        }
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        // The node may close the connection during the write.
+        let _ = stream.write_all(&noise).await;
+        let _ = stream.shutdown().await;
+        let _ = tokio::time::timeout(Duration::from_millis(50), stream.read(&mut [0; 256])).await;
+    }
+    assert_eq!(cluster.write("users", "k", "v").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_links_and_links_for_other_nodes_are_rejected() {
+    let cluster = Cluster::start(1).await;
+    cluster.create("users", KeyspaceOptions::of(Mode::Sync, 1)).await;
+    let hello = Hello {
+        cluster_id: "test".into(),
+        from: 2,
+        to: 1,
+        boot: 5,
+    };
+    let malformed = PeerMessage {
+        group: 1,
+        body: vec![1, 1, 255].into(),
+        ..Default::default()
+    };
+    let cases = [
+        (None, Vec::new(), "must contain `hello`"),
+        (
+            Some(Hello {
+                cluster_id: "other".into(),
+                ..hello.clone()
+            }),
+            Vec::new(),
+            "to cluster 'test'",
+        ),
+        (Some(Hello { to: 3, ..hello.clone() }), Vec::new(), "not n3"),
+        (
+            Some(Hello {
+                from: 1,
+                ..hello.clone()
+            }),
+            Vec::new(),
+            "two processes",
+        ),
+        (Some(hello), vec![malformed], "malformed"),
+    ];
+    for (hello, messages, why) in cases {
+        let mut peer = PeerClient::new(channel(cluster.nodes[&1].local_addr()).await);
+        let first = PeerBatch { hello, messages };
+        let status = peer.link(futures::stream::iter([first])).await.unwrap_err();
+        assert!(status.message().contains(why), "{status}");
+    }
+    assert_eq!(cluster.write("users", "k", "v").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_from_a_previous_incarnation_is_closed() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.nodes[&1].local_addr();
+    let hello = |boot| PeerBatch {
+        hello: Some(Hello {
+            cluster_id: "test".into(),
+            from: 2,
+            to: 1,
+            boot,
+        }),
+        messages: Vec::new(),
+    };
+    let (early, batches) = tokio::sync::mpsc::channel(4);
+    early.send(hello(5)).await.unwrap();
+    let mut peer = PeerClient::new(channel(address).await);
+    let link = tokio::spawn(async move {
+        let batches = futures::stream::unfold(batches, |mut batches| async {
+            let batch = batches.recv().await?;
+            Some((batch, batches))
+        });
+        peer.link(batches).await
+    });
+    // One incarnation may open several links. The first link is closed only after a newer incarnation has connected.
+    for boot in [5, 6] {
+        early.send(PeerBatch::default()).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(
+            !link.is_finished(),
+            "the link was closed before incarnation {boot} connected"
+        );
+        let mut peer = PeerClient::new(channel(address).await);
+        peer.link(futures::stream::iter([hello(boot)])).await.unwrap();
+    }
+    early.send(PeerBatch::default()).await.unwrap();
+    let status = link.await.unwrap().unwrap_err();
+    assert!(status.message().contains("previous incarnation"), "{status}");
+}
