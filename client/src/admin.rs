@@ -134,7 +134,7 @@ pub struct GroupStatus {
     pub ready: bool,
     /// Whether the group needs a forced start by an operator, because no listed replica has its data.
     pub needs_forced_start: bool,
-    /// In `raft` and `paxos` keyspaces: the voters that do not answer, if no majority does. Otherwise empty.
+    /// The silent voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
 }
 

@@ -39,7 +39,7 @@
 //!
 //! A write is never applied twice. [`Error::action`] tells what to do about an error. After [`Error::Unknown`],
 //! [`Client::outcome`] tells whether the write was applied. After [`Error::UnknownTransaction`],
-//! [`Client::transaction_outcome`] tells it.
+//! [`Client::transaction_outcome`] tells whether the transaction committed.
 //!
 //! The client does not cache values.
 

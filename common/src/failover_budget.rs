@@ -111,7 +111,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         ),
         wait(
             Phase::Detect,
-            "earlier candidates that have failed, too",
+            "earlier candidates that are also down",
             None,
             Duration::ZERO,
             CAMPAIGN_INTERVAL * others_in_line,

@@ -270,7 +270,7 @@ impl Coordinator {
             return Ok(response);
         }
         let home = self.participant(response.receipt.group)?;
-        // The client may have write access to the keyspace of the key that it named, and to no other.
+        // The client's write access might cover only the keyspace of the key that it named.
         if home.keyspace != named.keyspace {
             let reason = format!(
                 "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; give the first key that it writes"

@@ -6,7 +6,7 @@ import re
 import chart
 
 
-# The variables that encrypt a process, and let other processes identify it by its role.
+# The TLS variables. With them, a process encrypts its connections and proves its role.
 OF_ENCRYPTION = {"FULCRUM__TLS__CERT", "FULCRUM__TLS__KEY", "FULCRUM__TLS__CA", "FULCRUM__TLS__SERVER_NAME"}
 
 

@@ -1,4 +1,4 @@
-"""Rules for all objects of a rendering that no schema can express.
+"""Checks the rendered Kubernetes objects against rules that no schema can express.
 
 Each rule is a function from all objects to its findings. planted.py plants a mistake against each rule. encryption.py
 has the rules about certificates and tokens.
@@ -103,7 +103,7 @@ def probes_ask_open_ports(objects):
                 yield f"{name(thing)}: {probe} uses port {asked}, which is not open"
 
 
-def liveness_asks_nobody_else(objects):
+def liveness_needs_no_other_process(objects):
     """Kubernetes must not restart a process that waits for other processes or for its disk."""
     for thing, _, container in containers(objects):
         for probe in ("startupProbe", "livenessProbe"):
@@ -249,7 +249,7 @@ def addresses_are_there(objects):
 
 RULES = [
     names_are_single, images_have_versions, protocols_are_written, selectors_hold, labels_that_change_are_not_fixed,
-    services_reach_pods, stateful_sets_are_found, probes_ask_open_ports, liveness_asks_nobody_else, flags_fit_ports,
+    services_reach_pods, stateful_sets_are_found, probes_ask_open_ports, liveness_needs_no_other_process, flags_fit_ports,
     there_is_time_to_stop, budgets_fit, scaling_is_not_undone, pods_are_confined, memory_is_bounded, variables_are_defined,
     volumes_are_there, policies_hold, addresses_are_there,
 ] + encryption.RULES

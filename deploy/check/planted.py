@@ -111,7 +111,7 @@ def leaves_when_it_stops(objects):
     _container(objects, "shard-node")["lifecycle"] = {"preStop": {"exec": {"command": command}}}
 
 
-def budget_of_nobody(objects):
+def budget_without_pods(objects):
     budget = named(objects, "PodDisruptionBudget", "fulcrum-router")
     budget["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"] = "gateway"
 
@@ -186,7 +186,7 @@ OF_INVARIANTS = [
     (probe_of_closed_port, "readinessProbe uses port health"), (no_probe, "livenessProbe uses port None"),
     (liveness_by_readiness, "depends on other processes"), (listens_elsewhere, "is not the container's port"),
     (killed_while_it_drains, "grace period is shorter"), (leaves_when_it_stops, "preStop must only sleep"),
-    (budget_of_nobody, "pods of 0 workloads"), (budget_of_all, "allows 6 of 6"), (budget_of_majority, "majority of etcd"),
+    (budget_without_pods, "pods of 0 workloads"), (budget_of_all, "allows 6 of 6"), (budget_of_majority, "majority of etcd"),
     (no_budget, "has 0 disruption budgets"), (scaled_and_set_back, "would reset their number"), (runs_as_root, "can run as root"),
     (gets_a_token, "receives a service account token"), (writes_to_its_root, "unnecessary privileges"), (memory_without_limit, "memory request"),
     (variable_not_defined, "$(POD_NAMESPACE) is not defined"), (nothing_to_mount, "the volume disk does not exist"),

@@ -95,7 +95,7 @@ def client_as_server(objects):
     _certificate(objects, "test")["usages"] = ["server auth"]
 
 
-def certificate_of_nobody(objects):
+def secret_without_certificate(objects):
     _certificate(objects, "router")["secretName"] = "fulcrum-gateway-tls"
 
 
@@ -151,7 +151,7 @@ OF_CERTIFICATES = [
     (monitor_by_address, "does not check the role"), (no_role, "lacks the role"),
     (service_name_missing, "lacks the name fulcrum-router.fulcrum.svc"), (pod_names_missing, "lacks the name fulcrum-shard-node-0."),
     (localhost_missing, "lacks the name localhost"), (only_for_servers, "needs the usages"), (client_with_role, "gives full access"),
-    (client_as_server, "lacks the usage client auth"), (certificate_of_nobody, "no Certificate creates the secret fulcrum-router-tls"),
+    (client_as_server, "lacks the usage client auth"), (secret_without_certificate, "no Certificate creates the secret fulcrum-router-tls"),
 ]
 
 # For the same rendering, found by the lists of known keys in schemas.py.

@@ -333,7 +333,7 @@ impl v1::backup_server::Backup for BackupService {
                 let all = groups_of(&map, &wanted(&map, &[])?);
                 cut.points = all.into_iter().map(|at| (at, CutPoint::default())).collect();
             }
-            self.let_go(&cut);
+            self.end_cut(&cut);
             Ok(Response::new(v1::EndCutResponse {}))
         };
         self.audit.perform(call, permitted, work).await
@@ -438,7 +438,7 @@ impl BackupService {
             Ok(cut) => match self.is_whole(&named, &saved).await {
                 Ok(()) => Ok(cut),
                 Err(why) => {
-                    self.let_go(&cut);
+                    self.end_cut(&cut);
                     Err(why)
                 }
             },
@@ -446,11 +446,11 @@ impl BackupService {
         };
         if let Err(Ok(cut)) = sender.send(made) {
             tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
-            self.let_go(&cut);
+            self.end_cut(&cut);
         }
     }
 
-    fn let_go(&self, cut: &Cut) {
+    fn end_cut(&self, cut: &Cut) {
         send_all(&self.groups, all_of(cut, CutStep::End { id: cut.id }));
     }
 

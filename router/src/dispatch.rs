@@ -122,7 +122,7 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         request.trace(self.span, first, attempts, &result);
         request.in_doubt = attempts.is_in_doubt();
         // Release the in-flight count first: `done` may send the operations of a split request again, and they are
-        // counted anew.
+        // counted again.
         drop(self.in_flight);
         (self.done)(request, result);
     }

@@ -33,7 +33,7 @@ pub(crate) struct Claim {
 }
 
 /// Location of a data directory: the machine since its last boot, the device and the inode.
-/// A copy, a moved volume and a restarted machine each have another place.
+/// A copy, a moved volume and a restarted machine each get a different `Place`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place(String);
 
@@ -62,7 +62,7 @@ pub(crate) enum Taken {
     Ours(Compare),
     /// The node's number belongs to another directory. Contains the error message.
     Rejected(String),
-    /// A process with the same directory id and another place still has a lease. It may be dead.
+    /// A process with the same directory id but another `Place` still has a lease. That process may be dead.
     Alive,
 }
 

@@ -211,7 +211,7 @@ pub enum Observation {
         /// The new epoch.
         epoch: Epoch,
     },
-    /// In `raft` and `paxos`: a majority of the voters has stopped to answer this replica, or answers again.
+    /// In `raft` and `paxos`: a majority of the voters has stopped answering this replica, or answers again.
     MajorityChanged {
         /// The group.
         group: GroupId,

@@ -184,7 +184,8 @@ impl LocalCluster {
     pub async fn add_router(&mut self) -> Result<SocketAddr, StartError> {
         let config = RouterConfig {
             listen: loopback(),
-            // With `MetricsPorts::From`, the first router and the nodes use all chosen ports.
+            // `MetricsPorts::From` has ports only for the first router and the nodes, so this router takes any free
+            // port.
             metrics_listen: (self.metrics != MetricsPorts::None).then(loopback),
             auth: self.auth.clone(),
             audit: self.audit.clone(),

@@ -76,7 +76,7 @@ pub struct BackupRestoreArgs {
     /// continue an interrupted restore
     #[arg(long)]
     pub over_existing: bool,
-    /// Do not read the restored keys back and compare them with the backup
+    /// Skip the comparison of the restored keys with the backup
     #[arg(long)]
     pub no_verify: bool,
     /// Maximum number of batches in flight

@@ -72,7 +72,7 @@ pub struct KeyspaceCreateArgs {
     /// Consistency level of reads that do not name one [default: session in async keyspaces, otherwise linearizable]
     #[arg(long, value_name = "LEVEL")]
     pub default_level: Option<String>,
-    /// When writes are synced to disk: always, interval or never. Raft and paxos keyspaces need always [default:
+    /// When writes are synced to disk: always, interval or never. Raft and paxos keyspaces require 'always' [default:
     /// always]
     #[arg(long, value_name = "WHEN")]
     pub fsync: Option<String>,
@@ -161,8 +161,8 @@ pub enum FailoverCommand {
         /// Node of the new primary, for example n2 [default: the most advanced backup]
         node: Option<String>,
     },
-    /// Start a group from one node's data after its in-sync set is lost, or in raft and paxos keyspaces a majority of
-    /// the voters. Can lose acknowledged writes
+    /// Start a group from one node's data after it has lost its in-sync set (sync, async) or a majority of
+    /// its voters (raft, paxos). Can lose acknowledged writes
     #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss")]
     Force {
         /// The group, for example g3

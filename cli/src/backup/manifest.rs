@@ -147,7 +147,7 @@ impl KeyspaceSettings {
             groups: Some(groups.unwrap_or(self.groups)),
             default_level: Some(self.default_level.clone()),
             fsync: Some(self.fsync.clone()),
-            // The backup's value fits only its own replication factor. With another one, the default applies.
+            // The saved `min_in_sync` fits only the saved replication factor. With another factor, the default applies.
             min_in_sync: (replicas == self.replication_factor).then_some(self.min_in_sync),
             delimiter: self.delimiter.clone(),
             idempotency_retention: Some(self.idempotency_retention),

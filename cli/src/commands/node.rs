@@ -60,7 +60,7 @@ async fn drain(context: &Context, admin: &Admin, node: NodeId, within: Duration)
         );
         let failure = CliError::new(
             Exit::Unknown,
-            "DRAIN_GOES_ON",
+            "DRAIN_IN_PROGRESS",
             format!("{node} still has replicas"),
             why,
         );

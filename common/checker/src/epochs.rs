@@ -1,6 +1,6 @@
 //! Checks that each epoch has one primary, that epochs never decrease, and that old primaries are fenced.
 //!
-//! The metadata store decides every election by compare-and-swap, or in `raft` and `paxos` a majority of the voters.
+//! A compare-and-swap in the metadata store decides each election. In `raft` and `paxos`, a majority vote does.
 //! Replicas reject messages of older epochs. `async` keyspaces acknowledge writes only under a lease, so two primaries
 //! never acknowledge at the same time.
 //!

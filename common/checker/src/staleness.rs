@@ -150,7 +150,7 @@ impl<'a> KeyChecker<'a> {
             && bound.is_none_or(|b| b > limit)
         {
             let why = match bound {
-                Some(bound) => format!("the read at level {level} states the higher staleness bound {bound:?}"),
+                Some(bound) => format!("the read at level {level} states a staleness bound above its limit: {bound:?}"),
                 None => format!("the read at level {level} states no staleness bound"),
             };
             violations.push(Violation::new("staleness", vec![place], why).on_key(&read.key));

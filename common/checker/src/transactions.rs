@@ -26,7 +26,7 @@ const SHOWN: usize = 8;
 pub struct TransactionKey {
     /// The keyspace.
     pub keyspace: KeyspaceId,
-    /// The key in it.
+    /// The key within the keyspace.
     pub key: Bytes,
 }
 

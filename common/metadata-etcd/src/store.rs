@@ -19,7 +19,7 @@ const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
 
 /// etcd's default for `--max-txn-ops`, the maximum number of operations in one list.
 const MAX_LIST: usize = 128;
-/// Number of operations in a nested list. etcd reduces the limit of nested lists by the length of the outer list.
+/// Number of operations in a nested list. In etcd, a nested list and its outer list share the limit `MAX_LIST`.
 const NESTED_LIST: usize = 64;
 const _: () = assert!(MAX_TXN_OPS.div_ceil(NESTED_LIST) + NESTED_LIST <= MAX_LIST);
 const _: () = assert!(MAX_TXN_COMPARISONS + NESTED_LIST <= MAX_LIST);

@@ -87,7 +87,7 @@ fn time_without_observation_does_not_count_as_a_missing_lease() {
     world.set_alive(1, false);
     world.run_for(20);
     world.second += 1000;
-    assert_eq!(world.run_for(25), [], "the time must start again after the gap");
+    assert_eq!(world.run_for(25), [], "the timeout must restart after the gap");
 }
 
 #[test]

@@ -598,10 +598,10 @@ impl Watcher {
         };
         let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
         let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
-        // The key of the tokens is missing. An operator has removed it, or the store was restored from before the first
-        // token. All reported tokens are then invalid. If the map is missing too, the store has lost all its data,
-        // which proves nothing about the tokens. The watcher then checks again after the next listing that contains a
-        // map.
+        // The metadata key that holds the tokens is missing. An operator has removed it, or the store was restored from
+        // before the first token. All reported tokens are then invalid. If the map is missing too, the store has lost
+        // all its data, which proves nothing about the tokens. The watcher then checks again after the next listing
+        // that contains a map.
         let has_map = is_there(&map_key);
         let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
         self.reported

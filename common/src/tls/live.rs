@@ -234,7 +234,7 @@ mod tests {
         assert!(!found.must_report(3));
         assert!(
             found.must_report(3),
-            "contents that return after valid ones must be reported again"
+            "the same invalid file must be reported again after a valid one"
         );
     }
 }

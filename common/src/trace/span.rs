@@ -98,7 +98,7 @@ pub struct Span(Option<Box<SpanState>>);
 )]
 enum SpanState {
     Open(ActiveSpan),
-    /// This process has no recorder. The context is only passed on to other processes.
+    /// This process has no recorder. The context is only forwarded to other processes.
     Passing(TraceContext),
 }
 

@@ -297,7 +297,7 @@ fn recorded_to_wire(recorded: RecordedOutcome) -> internal::Recorded {
 pub enum Reply {
     /// A decoded response with its receipt.
     Answered(Box<Answered>),
-    /// A response to pass on undecoded: an encoded [`v1::GetResponse`] or [`v1::WriteResponse`].
+    /// A response to forward undecoded: an encoded [`v1::GetResponse`] or [`v1::WriteResponse`].
     Passthrough {
         /// The encoded message.
         message: Bytes,
@@ -306,7 +306,7 @@ pub enum Reply {
         /// Whether the read was served at a weaker level than the requested one.
         weaker: bool,
     },
-    /// Responses to a coalesced request, to pass on undecoded. There is one encoded [`v1::GetResponse`] or
+    /// Responses to a coalesced request, to forward undecoded. There is one encoded [`v1::GetResponse`] or
     /// [`v1::WriteResponse`] per operation, in the order of the request.
     PassthroughMany {
         /// The encoded messages. The message of a failed operation has no meaning.

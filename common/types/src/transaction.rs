@@ -105,7 +105,7 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// The check that the key has not changed since.
+    /// Returns a check that the key has not changed since this read.
     #[must_use]
     pub fn check(&self, key: Bytes) -> ReadCheck {
         ReadCheck {

@@ -80,7 +80,7 @@ pub struct Committed {
 /// Outcome of a transaction that was not aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitOutcome {
-    /// The transaction is committed. Without writes, it means that all reads come from one moment.
+    /// The transaction is committed. For a read-only transaction, this means that all reads come from one moment.
     Committed {
         /// Version of each write, in the order of the request.
         versions: Vec<Version>,

@@ -40,7 +40,7 @@ pub(crate) enum Wanted {
     Values { consistent: bool },
     /// Whether its earlier reads are from one moment.
     Validity,
-    /// Whether a failed condition is the outcome. It is one only if the transaction's reads were valid at that moment.
+    /// Whether a failed condition is the outcome. This requires that the transaction's reads were valid at that moment.
     FailedCondition(Box<FailedCondition>),
 }
 

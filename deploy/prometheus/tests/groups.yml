@@ -70,7 +70,7 @@ tests:
   - name: fires if no majority of the voters is left, but not if the others serve on their side of a partition
     interval: 15s
     input_series:
-      # n1 leads g7. Then n1 and n2 die, and n3 is left alone.
+      # n1 leads g7. Then n1 and n2 die, and only n3 remains.
       - series: fulcrum_shard_node_group_ready{cluster="c",instance="n1",keyspace="accounts",group="7"}
         values: "1x4 stale"
       - series: fulcrum_shard_node_majority_lost{cluster="c",instance="n1",keyspace="accounts",group="7"}

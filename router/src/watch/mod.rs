@@ -15,7 +15,7 @@
 //!
 //! **Not implemented.**
 //!
-//! - Moving slots between groups: a change of owner will have to end one group's part and start another's.
+//! - Moving slots between groups: the watch will have to switch from the source group to the destination group.
 //! - Sharing a group's log between several watches of a router: each watch reads it separately.
 //! - Tracing a watch beyond its opening.
 
@@ -76,7 +76,7 @@ impl WatchLimiter {
     }
 }
 
-/// Counts groups as followed until dropped.
+/// Counts groups in the metric of watched groups until this guard is dropped.
 struct WatchedGroupsGuard {
     metrics: Arc<Metrics>,
     groups: i64,

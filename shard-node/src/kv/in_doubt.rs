@@ -20,7 +20,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How many calls to one home group may be in flight. A silent home group does not delay the transactions of others.
+/// How many calls to one home group may be in flight. A silent home group does not delay transactions with other home
+/// groups.
 const CALLS_PER_HOME: usize = 256;
 /// Pause before a failed attempt is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(200);

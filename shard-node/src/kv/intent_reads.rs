@@ -19,7 +19,7 @@
 //! evaluated again.
 //!
 //! **Coalesced reads** do not wait. They fail as locked at once, so that one intent does not delay all keys. The router
-//! sends each get again by itself.
+//! sends each get again separately.
 
 use super::KeyValueService;
 use super::calls::CallPurpose;

@@ -60,7 +60,7 @@ pub(super) struct LockWaiter {
     pub(super) by: TransactionId,
     /// The claim of a prepare. Other requests hold no locks while they wait.
     pub(super) claim: Option<Claim>,
-    /// The keys for which new prepares give way to it.
+    /// The keys on which this request has precedence over new prepares.
     pub(super) precedence: LockKeys,
 }
 

@@ -136,7 +136,7 @@ impl KeyValueService {
         }
     }
 
-    /// Evaluates the reads that waited for an index which is applied now.
+    /// Evaluates the waiting reads whose index is now applied.
     pub(super) fn evaluate_due(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
         while let Some((at, id)) = self
             .reads
@@ -278,7 +278,7 @@ impl KeyValueService {
         let lapsed = lapsed && !node.io.bugs.has(Bug::SkipLeaseRecheck);
         if !lapsed && let Some(by) = evaluated.intents.first() {
             if matches!(evaluated.read.kind, ReadKind::Query(Query::Get { coalesced: true, .. })) {
-                // The router sends each get again by itself, so that only those with an intent wait.
+                // The router sends each get again separately, so that only those with an intent wait.
                 return node.reply(evaluated.id, Err(RequestError::Locked { by }));
             }
             match self.await_decisions(node, evaluated) {

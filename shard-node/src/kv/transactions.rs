@@ -209,7 +209,8 @@ impl KeyValueService {
         });
     }
 
-    /// Proposes resolutions in entries of up to [`MAX_TRANSACTION_BYTES`] and [`MAX_TRANSACTION_KEYS`] transactions.
+    /// Proposes resolutions. One entry holds at most [`MAX_TRANSACTION_BYTES`] bytes and [`MAX_TRANSACTION_KEYS`]
+    /// transactions.
     pub(super) fn propose_resolutions(&mut self, node: &mut NodeContext, all: Vec<Resolution>) {
         let (mut entry, mut bytes) = (Vec::new(), 0);
         for resolution in all {

@@ -55,7 +55,7 @@ pub(crate) enum LogEvent {
         /// From this moment on, the lease must be checked again before the response is sent.
         recheck_before: Option<Mono>,
     },
-    /// These proposals may be answered once they are applied, although earlier ones may not.
+    /// These proposals may be answered once they are applied, even while earlier proposals must still wait.
     AcknowledgedAlone { at: Vec<Index>, by: Vec<NodeId> },
     /// Proposals through this index that are not acknowledged have an unknown outcome.
     Abandoned { through: Index, reason: &'static str },
@@ -65,7 +65,7 @@ pub(crate) enum LogEvent {
     Truncated { from: Index },
     /// Another state is current: open the state machine again. The log no longer has the entries that were not applied.
     StateReplaced {
-        /// The last entry in the installed snapshot. None: the state is empty, and read permits are void.
+        /// The last entry in the installed snapshot. None: the state is empty, and read permits are invalid.
         snapshot: Option<LogPosition>,
     },
 }

@@ -28,7 +28,7 @@ use fulcrum_types::{Epoch, GroupId, Member, Now};
 /// Where a replica belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Belonging {
-    /// On this node, or the map may be too old to tell.
+    /// On this node. This is also assumed if the cluster map may be outdated.
     Here,
     /// Elsewhere, but the group still needs it: it must report lost writes first, or it is still a voter.
     Retained,
@@ -136,7 +136,7 @@ impl Node {
         }
     }
 
-    /// Deletes up to `sweep_records` records of a group that leaves.
+    /// Deletes up to `sweep_records` records of a replica that is being removed from this node.
     pub(super) fn remove_leaving(&mut self) {
         let Some(group) = self.leaving.first().copied() else {
             return;

@@ -19,7 +19,7 @@ use std::time::Duration;
 pub struct NodeStatus {
     /// The node.
     pub node: NodeId,
-    /// This incarnation of it.
+    /// The node's current incarnation.
     pub boot: BootId,
     /// Version of the cluster map that it uses.
     pub map_version: MapVersion,
@@ -56,7 +56,7 @@ pub struct GroupStatus {
     pub mode: Mode,
     /// A write is accepted only if at least this many replicas are in sync.
     pub min_in_sync: u32,
-    /// In `raft` and `paxos`: the voters that do not answer this replica, if no majority does. Otherwise empty.
+    /// In `raft` and `paxos`: the silent voters, if this replica cannot reach a majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
     /// Status of the protocol core.
     pub core: Status,

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 /// Checks that an operator may start a group from `replica`, which is on `node`. `dead` lists the nodes that do not
 /// answer and have no valid lease.
 ///
-/// So many members of the in-sync set must be dead or have lost their data that the others cannot elect a primary: all
-/// of them, or in `raft` and `paxos` at least half. Each other living replica must have reported its log, and none may
+/// The group must be unable to elect a primary: all members of the in-sync set are dead or have lost their data.
+/// In `raft` and `paxos`, half of them are enough. Each other living replica must have reported its log, and none may
 /// have a longer one.
 pub(super) fn may_force(
     group: GroupId,

@@ -25,8 +25,8 @@ const MIB: u64 = 1024 * 1024;
 
 /// The engine's keyspace for [`Mark`]s. It is not a [`Space`], because the store does not use it.
 const MARKS: &str = "marks";
-/// Most memtables that may wait to be flushed before the writer pauses. At four, the engine itself blocks commits, and
-/// it never resumes if a flush has failed.
+/// Maximum number of memtables that may wait to be flushed before the writer pauses. At four, the engine itself blocks
+/// commits, and it never resumes if a flush has failed.
 const MEMTABLES_WAITING_MAX: usize = 1;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
 

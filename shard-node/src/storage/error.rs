@@ -24,7 +24,7 @@ pub enum StorageError {
     NewerFormat {
         /// The directory.
         path: String,
-        /// Its format.
+        /// The format of the stored data.
         found: u64,
         /// The newest format that this program reads.
         supported: u64,
@@ -37,7 +37,7 @@ pub enum StorageError {
     OlderFormat {
         /// The directory.
         path: String,
-        /// Its format.
+        /// The format of the stored data.
         found: u64,
         /// The only format that this program reads.
         supported: u64,

@@ -306,8 +306,10 @@ impl GroupStore {
         }
         let entry = self.log.entry(store, through.index)?;
         debug_assert_eq!(entry.position, through);
-        let through_backlog = self.watch_backlog.let_go(self.base.position.index, through.index);
-        self.let_go(store, through_backlog)?;
+        let through_backlog = self
+            .watch_backlog
+            .on_compaction(self.base.position.index, through.index);
+        self.drop_records(store, through_backlog)?;
         self.set_base(
             store,
             LogBase {
@@ -320,7 +322,7 @@ impl GroupStore {
 
     /// Drops the log records that end at or before an index, and the annotations of their entries. Entries that remain
     /// keep all their annotations.
-    fn let_go(&mut self, store: &mut Store, through: Index) -> Result<(), StorageError> {
+    fn drop_records(&mut self, store: &mut Store, through: Index) -> Result<(), StorageError> {
         match self.log.drop_through(store, through) {
             Some((first, last)) => annotations::forget(store, self.group, first, last),
             None => Ok(()),
@@ -328,7 +330,7 @@ impl GroupStore {
     }
 
     fn replace_state(&mut self, store: &mut Store, generation: Generation, base: LogBase) -> Result<(), StorageError> {
-        self.let_go(store, self.log.last())?;
+        self.drop_records(store, self.log.last())?;
         self.log = Log::empty(self.group, base.position.index);
         self.watch_backlog = WatchBacklog::new(base.position.index, base.position.index, &[]);
         self.set_base(store, base);

@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
 use std::collections::VecDeque;
 
-/// Most entries in a run.
+/// Maximum number of entries in a run.
 const RUN_ENTRIES: usize = 256;
 /// Approximate size limit of a run in bytes. A single entry can be larger.
 const RUN_BYTES: usize = 128 * 1024;

@@ -31,7 +31,7 @@ pub struct Store {
     open: Batch,
     open_id: BatchId,
     open_durability: Durability,
-    /// Groups that have changes in the open batch which depend on their deferred state. That state must be written with
+    /// Groups whose changes in the open batch depend on deferred state. That state must be written with
     /// the batch.
     anchored: BTreeSet<GroupId>,
     /// The next batch must include all deferred state.

@@ -65,7 +65,7 @@ impl WatchBacklog {
     }
 
     /// Handles a compaction from base `was` to `base`. Returns the index through which records can be deleted.
-    pub(super) fn let_go(&mut self, was: Index, base: Index) -> Index {
+    pub(super) fn on_compaction(&mut self, was: Index, base: Index) -> Index {
         let at_once = base.0 - was.0 + MORE_AT_A_TIME;
         let through = self.surplus(base).min(Index(self.kept_after.0 + at_once));
         self.kept_after = self.kept_after.max(through);
@@ -113,8 +113,8 @@ mod tests {
     #[test]
     fn without_watches_no_backlog_is_kept() {
         let mut backlog = appended(100);
-        assert_eq!(backlog.let_go(Index(0), Index(40)), Index(40));
-        assert_eq!(backlog.let_go(Index(40), Index(70)), Index(70));
+        assert_eq!(backlog.on_compaction(Index(0), Index(40)), Index(40));
+        assert_eq!(backlog.on_compaction(Index(40), Index(70)), Index(70));
     }
 
     #[test]
@@ -122,22 +122,26 @@ mod tests {
         let mut backlog = appended(100);
         backlog.keep(1024 * 1024);
         assert_eq!(
-            backlog.let_go(Index(0), Index(20)),
+            backlog.on_compaction(Index(0), Index(20)),
             Index(0),
             "the backlog is still below its limit"
         );
-        assert_eq!(backlog.let_go(Index(20), Index(60)), Index(28), "32 entries have 1 MiB");
-        assert_eq!(backlog.let_go(Index(60), Index(61)), Index(28));
+        assert_eq!(
+            backlog.on_compaction(Index(20), Index(60)),
+            Index(28),
+            "32 entries have 1 MiB"
+        );
+        assert_eq!(backlog.on_compaction(Index(60), Index(61)), Index(28));
         backlog.keep(0);
-        assert_eq!(backlog.let_go(Index(61), Index(62)), Index(62));
+        assert_eq!(backlog.on_compaction(Index(61), Index(62)), Index(62));
     }
 
     #[test]
     fn the_backlog_of_an_earlier_incarnation_is_removed_in_steps() {
         let mut backlog = WatchBacklog::new(Index(0), Index(10_000), &[]);
-        assert_eq!(backlog.let_go(Index(10_000), Index(10_010)), Index(4_106));
-        assert_eq!(backlog.let_go(Index(10_010), Index(10_020)), Index(8_212));
-        assert_eq!(backlog.let_go(Index(10_020), Index(10_030)), Index(10_030));
+        assert_eq!(backlog.on_compaction(Index(10_000), Index(10_010)), Index(4_106));
+        assert_eq!(backlog.on_compaction(Index(10_010), Index(10_020)), Index(8_212));
+        assert_eq!(backlog.on_compaction(Index(10_020), Index(10_030)), Index(10_030));
     }
 
     #[test]
@@ -148,6 +152,6 @@ mod tests {
             backlog.append(&entry(index));
         }
         backlog.keep(1024 * 1024);
-        assert_eq!(backlog.let_go(Index(0), Index(60)), Index(28));
+        assert_eq!(backlog.on_compaction(Index(0), Index(60)), Index(28));
     }
 }

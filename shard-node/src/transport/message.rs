@@ -305,7 +305,7 @@ impl Fields {
     ) -> Result<T, Malformed> {
         get(&mut self.0).map_err(|error| match error {
             record::Malformed::TooShort => Malformed(format!("a peer message ends within {field}")),
-            record::Malformed::Number => Malformed(format!("{field} is larger than a number can be")),
+            record::Malformed::Number => Malformed(format!("the number in {field} is out of range")),
             other => Malformed(format!("{field}: {other}")),
         })
     }

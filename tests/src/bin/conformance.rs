@@ -20,7 +20,7 @@ struct Arguments {
     /// Number of seeds for each property that a mode promises
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// Play only this scenario and print it, in the modes that do not promise the property or in that of --mode
+    /// Run and print only this scenario. Without --mode, it runs in each mode that does not promise the property
     #[arg(long, value_name = "ID")]
     scenario: Option<String>,
     /// The seed of the scenario

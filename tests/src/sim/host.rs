@@ -24,7 +24,7 @@ pub enum Caller {
         /// Number of the attempt.
         attempt: u64,
     },
-    /// The callers of a coalesced write with this number.
+    /// All callers of one coalesced write. The number identifies the write.
     Coalesced(u64),
 }
 

@@ -13,7 +13,8 @@ use fulcrum_checker::{
 use fulcrum_types::{GroupId, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The property of a history that the checker could not decide. It counts as a failure, but no violation is known.
+/// The property name reported if the checker cannot decide a history. This counts as a failure, but no violation is
+/// known.
 pub const UNDECIDED: &str = "linearizability (undecided)";
 
 /// The result of a run, after all faults have ended.

@@ -27,7 +27,7 @@ pub struct Change {
 pub struct RequestDelivery {
     /// When the request reaches the store, if it does.
     pub lands: Option<Time>,
-    /// When the node receives the result: the response if `answered`, otherwise "unknown".
+    /// The time at which the node receives the result. The result is "unknown" unless `answered` is set.
     pub ends: Time,
     /// Whether the response arrives.
     pub answered: bool,

@@ -101,7 +101,7 @@ impl World {
         self.queue.at(at, SimulationEvent::Stop(node, self.hosts[&node].boot));
     }
 
-    /// Stops a drained node, unless it has crashed before. It restarts later, also after all faults have ended.
+    /// Stops a drained node, unless it has already crashed. The node restarts later, even if the fault phase has ended.
     pub(super) fn stop(&mut self, node: NodeId, boot: BootId) {
         let may = self.plan.fsync == Fsync::Always || self.may_be_wiped(node);
         if !self.hosts[&node].is_running(boot) {

@@ -105,7 +105,7 @@ impl Network {
         *self.partitions.entry((from, to)).or_default() += 1;
     }
 
-    /// Ends one interruption of a direction.
+    /// Ends one interruption of the link from `from` to `to`.
     pub fn mend(&mut self, from: Endpoint, to: Endpoint) {
         if let Some(count) = self.partitions.get_mut(&(from, to)) {
             *count = count.saturating_sub(1);

@@ -98,7 +98,7 @@ pub enum SimulationEvent {
     Next(usize),
     /// A lane sends its next attempt.
     Again(usize),
-    /// An attempt of a lane times out.
+    /// A lane (a client session) gets no response to an attempt in time.
     Silence(LaneAttempt),
     /// A compare-and-swap reaches the metadata store.
     Swap(Box<Swap>),
@@ -156,7 +156,7 @@ pub struct World {
     pub hosts: BTreeMap<NodeId, Host>,
     /// The client sessions.
     pub lanes: Vec<Lane>,
-    /// The watches. As callers, they have the numbers after the lanes.
+    /// The watches. Their caller numbers follow those of the lanes.
     pub watchers: Vec<Watcher>,
     /// The client processes of the lanes.
     pub processes: Vec<Process>,

@@ -31,7 +31,7 @@ pub(crate) use wait::until;
 
 /// Long enough for a busy machine.
 const READY_WITHIN: Duration = Duration::from_secs(90);
-/// A stopping node hands over its groups, finishes requests in flight and syncs its disk.
+/// Time limit for a shutdown. A stopping node hands over its groups, finishes requests in flight and syncs its disk.
 const STOPPED_WITHIN: Duration = Duration::from_secs(20);
 const LOG_LINES_SHOWN: usize = 5;
 

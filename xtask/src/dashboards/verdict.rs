@@ -66,7 +66,7 @@ pub(super) fn variables(prometheus: &Prometheus, dashboards: &[Dashboard]) -> Re
     Ok(code)
 }
 
-/// Fails if Prometheus renamed a label, because a metric and its target have a label with the same name.
+/// Fails if Prometheus renamed a label. It does so if a metric and its target have a label with the same name.
 pub(super) fn labels(prometheus: &Prometheus) -> Result<u8> {
     let renamed = prometheus.renamed_labels()?;
     for label in &renamed {

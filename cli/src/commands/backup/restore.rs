@@ -2,7 +2,7 @@
 //!
 //! The command checks the whole backup before it writes anything. It sets keys unconditionally, so an interrupted
 //! restore can be repeated with `--over-existing`. The target can have another number of shard groups, because each key
-//! is routed anew.
+//! is routed again.
 
 use super::compare::{Differences, compare};
 use super::verify::whole;

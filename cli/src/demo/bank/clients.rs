@@ -205,7 +205,7 @@ async fn look_up(bank_report: &mut BankReport, client: &Client, transaction: &Un
     }
 }
 
-/// Takes statements until the load ends.
+/// Reads account statements until the load ends.
 pub(super) async fn statements(context: Arc<BankContext>, client: Client, number: u64) -> BankReport {
     let mut log = BankContext::log_of(number);
     let mut bank_report = BankReport::default();

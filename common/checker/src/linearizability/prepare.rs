@@ -100,7 +100,7 @@ struct Evidence {
 
 impl Evidence {
     /// Collects the evidence from all operations that took effect, and from writes with an unknown outcome that other
-    /// operations need. If there is a valid order, there is also one without the writes that no operation needs. Their
+    /// operations need. A valid order stays valid without the unknown writes that no operation needs. Their
     /// own requirements are therefore ignored.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));

@@ -51,7 +51,7 @@ pub enum Input {
         /// When the client stops waiting.
         deadline: Mono,
     },
-    /// A call has ended. There is exactly one for each [`Effect::Call`](super::Effect), also if the deadline passes or
+    /// A call has ended. There is exactly one for each [`Effect::Call`](super::Effect), even if the deadline passes or
     /// the group is unreachable.
     Answered {
         /// The call.

@@ -97,7 +97,7 @@ labels:
 - --listen={{ .root.Values.listenAddress }}:{{ .port }}
 - --metrics-listen={{ .root.Values.listenAddress }}:9400
 {{- if not (and .root.Values.tls.enabled .root.Values.tls.metrics) }}
-# {{ ternary "The metrics port is" "Connections are" .root.Values.tls.enabled }} not encrypted. NetworkPolicies restrict who can connect.
+# {{ ternary "The metrics port is" "Connections are" .root.Values.tls.enabled }} not encrypted. NetworkPolicies restrict access.
 - --insecure-listen
 {{- end }}
 - --cluster-id={{ .root.Values.clusterId }}

@@ -3,7 +3,7 @@
 //! A key is a hash of the debug output of a core. It leaves out what only affects speed or time, and reduces clock
 //! readings to their age: otherwise, no two paths would ever lead to the same state.
 
-/// Fields that do not affect which replica can lead, what is committed, or who votes.
+/// Fields that do not affect which replica can lead, what is committed, or which replicas vote.
 const IGNORED: [&str; 11] = [
     "changes",
     "failover_backoff",

@@ -44,7 +44,7 @@ impl Node {
         }
     }
 
-    /// Updates what is derived from the core.
+    /// Updates the fields that are derived from the core.
     fn observe(&mut self) {
         let status = self.core.status(self.now());
         self.epoch = status.epoch;
@@ -494,7 +494,7 @@ impl State {
         }
     }
 
-    /// In `raft`, no replica without all committed entries could win an election, even if all replicas restarted now.
+    /// In `raft`, only a replica with all committed entries could win an election, even if all replicas restarted now.
     pub fn check_future(&mut self) {
         let committed = self.committed.clone();
         for (at, candidate) in self.nodes.clone().iter().enumerate() {

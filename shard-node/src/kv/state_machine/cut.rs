@@ -22,7 +22,7 @@ use fulcrum_common::record::log::{get_position, put_position};
 use fulcrum_common::record::{Decoder, Malformed, put_varint};
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, LogPosition, ReplicatedTime};
 
-/// Most keys read for one page. This limits the duration of an event loop iteration.
+/// Maximum number of keys read for one page. This limits the duration of an event loop iteration.
 const RECORDS_A_PAGE: usize = 8_192;
 
 /// The last cut of a group.

@@ -59,8 +59,8 @@ use std::time::Duration;
 use transactions::{Moment, Table};
 use value::{Content, ValueRecord};
 
-/// Most due records handled per applied entry. An entry with many writes handles more: two for each write. This keeps
-/// up with the writes without delaying them noticeably.
+/// Maximum number of due records handled per applied entry. An entry with many writes handles more: two for each write.
+/// This keeps up with the writes without delaying them noticeably.
 const SWEEP_PER_ENTRY: usize = 64;
 
 /// Limits of the state machine. They affect the replicated state, so they must be the same on all replicas and must
@@ -71,9 +71,9 @@ pub struct Limits {
     pub retention: Duration,
     /// How long a tombstone is kept. This must be at least twice the longest transaction.
     pub tombstones: Duration,
-    /// Most outcomes kept for one client.
+    /// Maximum number of outcomes kept for one client.
     pub outcomes_per_client: usize,
-    /// Most clients in the retry table.
+    /// Maximum number of clients in the retry table.
     pub clients: usize,
     /// Approximate size limit of the retry table, in bytes. A single request may exceed it.
     pub retry_bytes: usize,
@@ -81,9 +81,10 @@ pub struct Limits {
     pub max_transaction_age: Duration,
     /// How far a timestamp may be ahead of this group's replicated time. It may come from a group with a later time.
     pub spread: Duration,
-    /// Most transactions that are prepared and not resolved.
+    /// Maximum number of transactions that are prepared and not resolved.
     pub prepared: usize,
-    /// Most commit records kept beyond the maximum transaction age, to answer clients that ask for the outcome.
+    /// Maximum number of commit records kept beyond the maximum transaction age, to answer clients that ask for the
+    /// outcome.
     pub decided: usize,
 }
 

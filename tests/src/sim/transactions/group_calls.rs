@@ -48,7 +48,7 @@ pub struct GroupCall {
     view: RoutingView,
     attempt: u64,
     awaited: bool,
-    /// Whether the first response ends the call, also if it is an error.
+    /// Whether the first response ends the call, even if it is an error.
     is_single_attempt: bool,
 }
 
@@ -118,7 +118,7 @@ impl World {
         self.call_or_pause(number);
     }
 
-    /// Sends one request to one replica of a group. The caller receives the response, also if it is a redirect.
+    /// Sends one request to one replica of a group. The caller receives the response, even if it is a redirect.
     pub(in crate::sim) fn ask_replica(
         &mut self,
         owner: Owner,

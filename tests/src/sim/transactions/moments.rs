@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// Crashes a machine that has just processed a request with a scheduled crash, if `moment` is the scheduled step.
+    /// Crashes the machine that has just processed a request, if a crash is scheduled for this request at `moment`.
     /// Returns whether it crashed.
     pub(in crate::sim) fn crashes_in_iteration(&mut self, node: NodeId, moment: CrashStep) -> bool {
         let Some((id, before)) = self.transactions.moments.doom_of(node) else {

@@ -1,4 +1,4 @@
-//! What planted bugs need of the state machine.
+//! Functions of the state machine that only planted bugs use.
 
 use super::record::TransactionRecord;
 use super::table::Table;

@@ -34,7 +34,7 @@ impl StateMachine {
         match (known, verdict) {
             (Some(TransactionRecord::Prepared(prepared)), Verdict::Commit(fingerprint)) => {
                 if prepared.fingerprint != fingerprint {
-                    self.let_go(store, moment, id, AbortCause::NotPrepared { group: self.group })?;
+                    self.abort_prepared(store, moment, id, AbortCause::NotPrepared { group: self.group })?;
                     return Ok(Resolved::Now);
                 }
                 self.release(store, moment, id, true)?;
@@ -54,7 +54,7 @@ impl StateMachine {
                 Ok(Resolved::Nothing)
             }
             (Some(TransactionRecord::Prepared(_)), Verdict::Abort { cause, .. }) => {
-                self.let_go(store, moment, id, cause)?;
+                self.abort_prepared(store, moment, id, cause)?;
                 Ok(Resolved::Now)
             }
             (
@@ -80,7 +80,7 @@ impl StateMachine {
     }
 
     /// Drops a prepared transaction that can never commit.
-    fn let_go(
+    fn abort_prepared(
         &mut self,
         store: &mut Store,
         moment: Moment,

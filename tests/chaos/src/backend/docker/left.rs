@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Removes all clusters whose command has ended.
+/// Removes all clusters that earlier runs of this tool have left.
 ///
 /// # Errors
 /// A removal fails, or something is still there afterwards. No new cluster may start beside the remains of an old one.

@@ -352,7 +352,7 @@ fn a_transaction_past_the_maximum_age_cannot_commit() {
     assert_eq!(
         bench.count(StateKind::Transaction),
         0,
-        "the age of the transaction makes a record unnecessary"
+        "an expired transaction needs no record"
     );
 }
 
