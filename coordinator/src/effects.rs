@@ -5,7 +5,7 @@ use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::RandomState;
 use fulcrum_common::budget::Share;
-use fulcrum_common::routing::{GroupClient, RoutedRequest};
+use fulcrum_common::routing::{GroupCall, GroupClient};
 use fulcrum_common::trace::Span;
 use fulcrum_two_phase::{CallId, Effect, Ended, Input, Observation, Reply, RequestId, Status};
 use fulcrum_types::{Answered, Mono, Operation, Participant, RequestError, TransactionOperation};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
 /// A client request that waits for its response.
-struct ResponseWaiter {
+struct WaitingClient {
     reply: oneshot::Sender<Result<Reply, RequestError>>,
     ends_with_its_client: bool,
     _share: Share,
@@ -31,7 +31,7 @@ pub(crate) struct Effects {
     /// Maximum number of calls in flight.
     /// The core can stop waiting for a silent group earlier, but the call counts until its deadline.
     calls_max: usize,
-    waiters: HashMap<RequestId, ResponseWaiter, RandomState>,
+    waiters: HashMap<RequestId, WaitingClient, RandomState>,
     traces: Traces,
 }
 
@@ -63,7 +63,7 @@ impl Effects {
         if let Some(trace) = trace {
             self.traces.asked(request, &wanted, trace);
         }
-        let waiter = ResponseWaiter {
+        let waiter = WaitingClient {
             reply,
             ends_with_its_client: wanted.ends_with_its_client(),
             _share: share,
@@ -74,7 +74,7 @@ impl Effects {
 
     /// Handles a client that stopped waiting. Returns true if the core must cancel the request.
     pub(crate) fn gone(&mut self, request: RequestId) -> bool {
-        let ends = |waiter: &ResponseWaiter| waiter.ends_with_its_client;
+        let ends = |waiter: &WaitingClient| waiter.ends_with_its_client;
         let gone = self.waiters.get(&request).is_some_and(ends) && self.waiters.remove(&request).is_some();
         if gone {
             self.traces.gone(request);
@@ -146,7 +146,7 @@ impl Effects {
             return respond(Err(RequestError::Overloaded));
         }
         let groups = self.groups.clone();
-        let request = RoutedRequest {
+        let request = GroupCall {
             to,
             operation: Operation::Transaction(operation),
             deadline: deadline.since(now),

@@ -58,7 +58,7 @@ pub(crate) struct BackupService {
     pub(crate) audit: Audit,
 }
 
-type PageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
+type CutPageSender = mpsc::Sender<Result<v1::CutPage, Status>>;
 
 fn to_status(error: RequestError) -> Status {
     status::error_to_status(&error)
@@ -185,7 +185,7 @@ struct CutReader {
 }
 
 impl CutReader {
-    async fn run(self, mut start: bytes::Bytes, pages: PageSender) {
+    async fn run(self, mut start: bytes::Bytes, pages: CutPageSender) {
         loop {
             let page = self.page(start).await.map_err(to_status);
             let next = page.as_ref().ok().and_then(|page| page.next.clone());

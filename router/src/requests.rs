@@ -2,46 +2,13 @@
 
 use crate::dispatch::RoutedRequest;
 use fulcrum_common::Keyspace;
-use fulcrum_common::routing::{RequestKind, RoutingView};
+use fulcrum_common::routing::{ReadConsistency, RequestKind, RoutingView};
 use fulcrum_common::wire::{types, v1};
 use fulcrum_types::{
-    GroupId, IdempotencyKey, Level, LogPosition, Mutation, Operation, Query, ReadRequest, RequestError, SessionToken,
-    WriteOp, WriteRequest,
+    GroupId, IdempotencyKey, Level, Mutation, Operation, Query, RequestError, SessionToken, WriteOp, WriteRequest,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
-
-/// The decoded read options of a request.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadConsistency {
-    pub(crate) level: Level,
-    pub(crate) acceptable: Vec<Level>,
-    pub(crate) session: Option<SessionToken>,
-}
-
-impl ReadConsistency {
-    /// Returns the read operation for one group.
-    pub(crate) fn request(&self, group: GroupId, query: Query) -> Operation {
-        Operation::Read(ReadRequest {
-            level: self.level,
-            acceptable: self.acceptable.clone(),
-            seen: self.seen(group),
-            query,
-        })
-    }
-
-    /// Returns which replicas of a group can serve the read.
-    pub(crate) fn kind(&self, group: GroupId) -> RequestKind {
-        RequestKind::of_read(self.level, self.seen(group))
-    }
-
-    /// Returns the newest position of a group that the session has seen.
-    pub(crate) fn seen(&self, group: GroupId) -> Option<LogPosition> {
-        self.session
-            .as_ref()
-            .and_then(|token| token.groups.get(&group).copied())
-    }
-}
 
 /// Returns the keyspace with this name.
 pub(crate) fn keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {

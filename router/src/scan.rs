@@ -6,11 +6,12 @@
 //! needs no state in the router, so any router can continue the scan.
 
 use crate::dispatch::RoutedRequest;
-use crate::requests::{self, ReadConsistency};
+use crate::requests;
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
 use fulcrum_common::Keyspace;
 use fulcrum_common::limits;
+use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::trace::Span;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, TraceContext, Versioned};

@@ -39,7 +39,7 @@ impl DiskSpace {
 }
 
 #[derive(Default)]
-struct Space {
+struct SpaceReading {
     /// `None` before the first measurement, and after a failed one.
     found: Option<DiskSpace>,
     measuring: bool,
@@ -47,7 +47,7 @@ struct Space {
 }
 
 #[derive(Default)]
-struct Seen {
+struct DiskReadings {
     /// Start time of the write in flight.
     in_flight: Option<Mono>,
     probing: Option<Mono>,
@@ -60,17 +60,17 @@ pub(crate) struct DiskWatch {
     overdue: Duration,
     probe: PathBuf,
     data_dir: PathBuf,
-    space: Mutex<Space>,
-    seen: Mutex<Seen>,
+    space: Mutex<SpaceReading>,
+    seen: Mutex<DiskReadings>,
     probe_failed: AtomicBool,
     probes: AtomicU64,
 }
 
 impl DiskWatch {
     pub(crate) fn new(clock: Arc<dyn Clock>, data_dir: &Path, overdue: Duration) -> Arc<Self> {
-        let seen = Seen {
+        let seen = DiskReadings {
             last_done: clock.now().mono,
-            ..Seen::default()
+            ..DiskReadings::default()
         };
         Arc::new(Self {
             clock,
@@ -84,7 +84,7 @@ impl DiskWatch {
         })
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, DiskReadings> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -119,7 +119,7 @@ impl DiskWatch {
         self.lock_space().found
     }
 
-    fn lock_space(&self) -> MutexGuard<'_, Space> {
+    fn lock_space(&self) -> MutexGuard<'_, SpaceReading> {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -70,7 +70,7 @@ pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Repor
 }
 
 /// An acknowledged write that survived.
-struct Ack {
+struct SurvivingWrite {
     version: Index,
     end: u64,
     place: usize,
@@ -79,7 +79,7 @@ struct Ack {
 /// The surviving acknowledged writes of one key, indexed by time and by version.
 struct KeyChecker<'a> {
     /// The writes by time of acknowledgement. Each comes with the index of the greatest version up to that time.
-    by_end: Vec<(Ack, usize)>,
+    by_end: Vec<(SurvivingWrite, usize)>,
     /// The versions in increasing order. Each comes with the earliest acknowledgement of this or a later version.
     by_version: Vec<(Index, u64)>,
     /// Lost writes by version and value. Each comes with the last index that its branch shares with the surviving log.
@@ -105,7 +105,7 @@ impl<'a> KeyChecker<'a> {
                 Some(shared) => {
                     lost.insert((version, operation.call.writes().flatten()), shared);
                 }
-                None => acks.push(Ack { version, end, place }),
+                None => acks.push(SurvivingWrite { version, end, place }),
             }
         }
         let mut by_version: Vec<(Index, u64)> = acks.iter().map(|a| (a.version, a.end)).collect();
@@ -116,7 +116,7 @@ impl<'a> KeyChecker<'a> {
             *end = earliest;
         }
         acks.sort_unstable_by_key(|a| (a.end, a.version));
-        let mut by_end: Vec<(Ack, usize)> = Vec::with_capacity(acks.len());
+        let mut by_end: Vec<(SurvivingWrite, usize)> = Vec::with_capacity(acks.len());
         for ack in acks {
             let newest = match by_end.last() {
                 Some((_, newest)) if by_end[*newest].0.version > ack.version => *newest,
@@ -194,7 +194,7 @@ impl<'a> KeyChecker<'a> {
     }
 
     /// Returns the write with the greatest version that was acknowledged before `time`.
-    fn newest_before(&self, time: u64) -> Option<&Ack> {
+    fn newest_before(&self, time: u64) -> Option<&SurvivingWrite> {
         let count = self.by_end.partition_point(|(ack, _)| ack.end < time);
         let (_, newest) = self.by_end.get(count.checked_sub(1)?)?;
         Some(&self.by_end[*newest].0)

@@ -11,7 +11,7 @@ const MOST: usize = 64;
 
 /// Kind of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum AuditPhase {
     /// The action is about to start.
     Begin,
     /// The action has ended.
@@ -20,12 +20,12 @@ pub(super) enum Phase {
     Refused,
 }
 
-impl Phase {
+impl AuditPhase {
     fn name(self) -> &'static str {
         match self {
-            Phase::Begin => "begin",
-            Phase::End => "end",
-            Phase::Refused => "refused",
+            AuditPhase::Begin => "begin",
+            AuditPhase::End => "end",
+            AuditPhase::Refused => "refused",
         }
     }
 }
@@ -58,7 +58,7 @@ impl Line {
     pub(super) fn to_json(
         &self,
         time_ms: u64,
-        phase: Phase,
+        phase: AuditPhase,
         outcome: Option<(&str, String)>,
         took: Option<Duration>,
     ) -> Value {
@@ -124,7 +124,7 @@ mod tests {
         let rights = vec!["orders:read"; 100_000];
         let call = AuditedCall::by(&request, Verb::CreateToken, json!({"rights": rights})).unwrap();
         let outcome = ("INVALID_ARGUMENT", "x".repeat(1 << 20));
-        let shown = Line::new(&call, 1).to_json(0, Phase::End, Some(outcome), None);
+        let shown = Line::new(&call, 1).to_json(0, AuditPhase::End, Some(outcome), None);
         assert!(shown.to_string().len() < 4_096, "{}", shown.to_string().len());
         let shown = &shown["arguments"]["rights"];
         assert_eq!(

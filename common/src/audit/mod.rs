@@ -32,7 +32,7 @@ use crate::tls::ConnectionInfo;
 use crate::wire::status::{error_from_status, error_to_status};
 use file::Writer;
 use fulcrum_types::{Mono, Now, RequestError};
-use line::{Line, Phase};
+use line::{AuditPhase, Line};
 use serde_json::Value;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -147,7 +147,7 @@ impl Audit {
             self.refused(&line, begun, &error).await;
             return Err(error_to_status(&error));
         }
-        let begin = line.to_json(begun.wall_ms, Phase::Begin, None, None);
+        let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
         // Created before the first entry is written, because the client can disconnect during the write.
         let mut scope = AuditScope {
             audit: self,
@@ -155,7 +155,7 @@ impl Audit {
             begun: begun.mono,
             ended: false,
         };
-        if let Err(reason) = self.write(begin, Phase::Begin).await
+        if let Err(reason) = self.write(begin, AuditPhase::Begin).await
             && self.required
         {
             let reason = format!("cannot write the audit log ({reason})");
@@ -175,7 +175,7 @@ impl Audit {
         let end = scope.end(outcome);
         // The action has happened, so the caller gets its result even if the file cannot be written. The normal log has
         // the entry.
-        let _ = self.write(end, Phase::End).await;
+        let _ = self.write(end, AuditPhase::End).await;
         result
     }
 
@@ -186,8 +186,8 @@ impl Audit {
         if shown {
             let outcome = (error.code(), error.to_string());
             // The action is rejected in any case. The normal log states that the file could not be written.
-            let line = line.to_json(at.wall_ms, Phase::Refused, Some(outcome), None);
-            let _ = self.write(line, Phase::Refused).await;
+            let line = line.to_json(at.wall_ms, AuditPhase::Refused, Some(outcome), None);
+            let _ = self.write(line, AuditPhase::Refused).await;
         } else if self.rejections.left_out.fetch_add(1, Ordering::Relaxed) == 0 {
             let summary = RejectionSummary(self.clone());
             tokio::spawn(async move {
@@ -199,12 +199,12 @@ impl Audit {
 
     /// Writes an entry to the normal log and, if configured, to the file. Returns the reason if the file cannot be
     /// written. Rejections have a smaller share of the queue.
-    async fn write(&self, line: Value, phase: Phase) -> Result<(), String> {
+    async fn write(&self, line: Value, phase: AuditPhase) -> Result<(), String> {
         let line = log_line(line);
         let Some(writer) = &self.writer else { return Ok(()) };
         let written = match phase {
-            Phase::Refused => writer.write_rejection(line).await,
-            Phase::Begin | Phase::End => writer.write(line).await,
+            AuditPhase::Refused => writer.write_rejection(line).await,
+            AuditPhase::Begin | AuditPhase::End => writer.write(line).await,
         };
         written.inspect_err(|reason| log_failure(writer, reason))
     }
@@ -256,7 +256,8 @@ impl AuditScope<'_> {
         self.ended = true;
         let now = self.audit.clock.now();
         let took = now.mono.since(self.begun);
-        self.line.to_json(now.wall_ms, Phase::End, Some(outcome), Some(took))
+        self.line
+            .to_json(now.wall_ms, AuditPhase::End, Some(outcome), Some(took))
     }
 }
 

@@ -118,7 +118,7 @@ async fn a_disconnect_during_the_action_is_logged() {
     let _ = tokio::time::timeout(std::time::Duration::from_millis(50), &mut never_done).await;
     drop(never_done);
     // The thread writes in order, so the previous entry is in the file after this one.
-    audit.write(json!({}), Phase::End).await.unwrap();
+    audit.write(json!({}), AuditPhase::End).await.unwrap();
     assert_eq!(lines(&path)[1]["outcome"], "abandoned");
 }
 
@@ -138,7 +138,7 @@ async fn a_disconnect_before_the_action_is_logged() {
     );
     drop(leaving);
     // The thread writes in order, so the previous entry is in the file after this one.
-    audit.write(json!({}), Phase::End).await.unwrap();
+    audit.write(json!({}), AuditPhase::End).await.unwrap();
     let written = lines(&path);
     assert_eq!(
         (&written[0]["phase"], &written[1]["outcome"]),
@@ -197,7 +197,7 @@ async fn rejections_above_the_limit_are_only_counted() {
     tokio::time::sleep(std::time::Duration::from_secs(601)).await;
     tokio::time::resume();
     // The thread writes in order, so the previous entry is in the file after this one.
-    audit.write(json!({}), Phase::End).await.unwrap();
+    audit.write(json!({}), AuditPhase::End).await.unwrap();
     let reported = &lines(&path)[102];
     assert_eq!(
         (&reported["phase"], &reported["refused"]),

@@ -10,7 +10,7 @@ pub type ResponseCallback = Box<dyn FnOnce(Result<Answered, RequestError>) + Sen
 
 /// A request to a group.
 #[derive(Debug)]
-pub struct RoutedRequest {
+pub struct GroupCall {
     /// The group that receives the request.
     pub to: Participant,
     /// The operation to perform.
@@ -53,7 +53,7 @@ pub trait GroupClient: Send + Sync {
     }
 
     /// Like [`Self::submit`], for a request that may belong to a trace. The default implementation ignores the trace.
-    fn submit_traced(self: Arc<Self>, request: RoutedRequest, callback: ResponseCallback)
+    fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback)
     where
         Self: 'static,
     {

@@ -3,12 +3,53 @@
 use super::backends::{Attempt, Backends, Outcome};
 use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable};
 use crate::wire::shard::Reply;
-use fulcrum_types::{Answered, GroupRequest, MapVersion, NodeId, Operation, Participant, RequestError, TraceContext};
+use fulcrum_types::{
+    Answered, GroupId, GroupRequest, Level, LogPosition, MapVersion, NodeId, Operation, Participant, Query,
+    ReadRequest, RequestError, SessionToken, TraceContext,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout of one attempt, if the request can be repeated safely. The node may be paused or partitioned.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// The decoded read options of a request.
+#[derive(Clone, Debug)]
+pub struct ReadConsistency {
+    /// The requested level.
+    pub level: Level,
+    /// Weaker levels that the client accepts.
+    pub acceptable: Vec<Level>,
+    /// The positions that the client's session has seen.
+    pub session: Option<SessionToken>,
+}
+
+impl ReadConsistency {
+    /// Returns the read operation for one group.
+    #[must_use]
+    pub fn request(&self, group: GroupId, query: Query) -> Operation {
+        Operation::Read(ReadRequest {
+            level: self.level,
+            acceptable: self.acceptable.clone(),
+            seen: self.seen(group),
+            query,
+        })
+    }
+
+    /// Returns which replicas of a group can serve the read.
+    #[must_use]
+    pub fn kind(&self, group: GroupId) -> RequestKind {
+        RequestKind::of_read(self.level, self.seen(group))
+    }
+
+    /// Returns the newest position of a group that the session has seen.
+    #[must_use]
+    pub fn seen(&self, group: GroupId) -> Option<LogPosition> {
+        self.session
+            .as_ref()
+            .and_then(|token| token.groups.get(&group).copied())
+    }
+}
 
 /// A request to a group, with its deadline.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use super::request::understood;
 use super::{
-    Attempts, Backends, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback, RoutedRequest,
+    Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
     RoutedRequestRef, RoutingTable,
 };
 use crate::wire::shard::Reply;
@@ -73,7 +73,7 @@ impl GroupClient for StreamedGroupClient {
     }
 
     fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback) {
-        let request = RoutedRequest {
+        let request = GroupCall {
             to,
             operation,
             deadline,
@@ -82,12 +82,12 @@ impl GroupClient for StreamedGroupClient {
         self.submit_traced(request, callback);
     }
 
-    fn submit_traced(self: Arc<Self>, request: RoutedRequest, callback: ResponseCallback) {
+    fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
         let started = Instant::now();
         let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let kind = kind(&request.operation);
         let attempts = Attempts::new(request.to.group, kind, rotation);
-        let call = GroupCall {
+        let call = CallInFlight {
             groups: self.clone(),
             kind,
             until: started + request.deadline,
@@ -99,15 +99,15 @@ impl GroupClient for StreamedGroupClient {
 }
 
 /// A request in flight, and what to do with its response.
-struct GroupCall {
+struct CallInFlight {
     groups: Arc<StreamedGroupClient>,
-    request: RoutedRequest,
+    request: GroupCall,
     kind: RequestKind,
     until: Instant,
     callback: ResponseCallback,
 }
 
-impl RequestOwner for GroupCall {
+impl RequestOwner for CallInFlight {
     fn request(&self) -> RoutedRequestRef<'_> {
         RoutedRequestRef {
             to: self.request.to,

@@ -14,9 +14,9 @@ pub trait Sink: Send + Sync + 'static {
 
 /// Records spans. Clones share the same state.
 #[derive(Clone)]
-pub struct Recorder(Arc<Inner>);
+pub struct Recorder(Arc<RecorderInner>);
 
-struct Inner {
+struct RecorderInner {
     sink: Box<dyn Sink>,
     /// A request starts a new trace if its random number is below this value.
     threshold: u64,
@@ -29,7 +29,7 @@ impl Recorder {
     pub fn new(sink: impl Sink, ratio: f64) -> Self {
         // Casts from floats saturate, so a ratio of 1 selects every request.
         let threshold = (ratio * u64::MAX as f64) as u64;
-        Self(Arc::new(Inner {
+        Self(Arc::new(RecorderInner {
             sink: Box::new(sink),
             threshold,
             drawn: AtomicU64::new(random_u64()),

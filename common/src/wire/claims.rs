@@ -99,21 +99,21 @@ impl Claims {
         let mut map_version = MapVersion::ZERO;
         while let Some((tag, value)) = next_field(&mut receipt)? {
             match (tag, value) {
-                (3, Value::Bytes(level)) => achieved = read_level(level)?,
-                (4, Value::Number(number)) => group = number,
-                (5, Value::Number(number)) => replica = number,
-                (6, Value::Number(number)) => role_of = number,
-                (7, Value::Number(number)) => position.epoch = Epoch(number),
-                (8, Value::Number(number)) => position.index = Index(number),
-                (9, Value::Number(number)) => acknowledged_by.add(NodeId(number)),
-                (9, Value::Bytes(mut packed)) => {
+                (3, FieldValue::Bytes(level)) => achieved = read_level(level)?,
+                (4, FieldValue::Number(number)) => group = number,
+                (5, FieldValue::Number(number)) => replica = number,
+                (6, FieldValue::Number(number)) => role_of = number,
+                (7, FieldValue::Number(number)) => position.epoch = Epoch(number),
+                (8, FieldValue::Number(number)) => position.index = Index(number),
+                (9, FieldValue::Number(number)) => acknowledged_by.add(NodeId(number)),
+                (9, FieldValue::Bytes(mut packed)) => {
                     while !packed.is_empty() {
                         acknowledged_by.add(NodeId(decode_varint(&mut packed).map_err(malformed)?));
                     }
                 }
-                (11, Value::Number(number)) => staleness = Some(Duration::from_micros(number)),
-                (12, Value::Number(number)) => basis = number,
-                (13, Value::Number(number)) => map_version = MapVersion(number),
+                (11, FieldValue::Number(number)) => staleness = Some(Duration::from_micros(number)),
+                (12, FieldValue::Number(number)) => basis = number,
+                (13, FieldValue::Number(number)) => map_version = MapVersion(number),
                 _ => {}
             }
         }
@@ -140,7 +140,7 @@ pub fn receipt_of(mut message: &[u8]) -> Result<&[u8], Malformed> {
     const RECEIPT: u32 = 2;
     let mut found = None;
     while let Some((tag, value)) = next_field(&mut message)? {
-        let (RECEIPT, Value::Bytes(receipt)) = (tag, value) else {
+        let (RECEIPT, FieldValue::Bytes(receipt)) = (tag, value) else {
             continue;
         };
         if found.replace(receipt).is_some() {
@@ -158,7 +158,7 @@ fn read_level(mut level: &[u8]) -> Result<Option<Level>, Malformed> {
     while let Some((tag, value)) = next_field(&mut level)? {
         found = match (tag, value) {
             (1, _) => Some(c::Level::Linearizable(c::Linearizable {})),
-            (2, Value::Number(ms)) => Some(c::Level::BoundedMs(ms)),
+            (2, FieldValue::Number(ms)) => Some(c::Level::BoundedMs(ms)),
             (3, _) => Some(c::Level::Session(c::Session {})),
             (4, _) => Some(c::Level::Eventual(c::Eventual {})),
             _ => found,
@@ -170,7 +170,7 @@ fn read_level(mut level: &[u8]) -> Result<Option<Level>, Malformed> {
     }
 }
 
-enum Value<'a> {
+enum FieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
     /// A wire type that none of these messages uses.
@@ -178,24 +178,24 @@ enum Value<'a> {
 }
 
 /// Reads the next field and its tag.
-fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u32, Value<'a>)>, Malformed> {
+fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u32, FieldValue<'a>)>, Malformed> {
     if rest.is_empty() {
         return Ok(None);
     }
     let (tag, kind) = decode_key(rest).map_err(malformed)?;
     let value = match kind {
-        WireType::Varint => Value::Number(decode_varint(rest).map_err(malformed)?),
+        WireType::Varint => FieldValue::Number(decode_varint(rest).map_err(malformed)?),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(rest).map_err(malformed)?).unwrap_or(usize::MAX);
             let (bytes, behind) = rest
                 .split_at_checked(length)
                 .ok_or_else(|| Malformed("it is truncated".into()))?;
             *rest = behind;
-            Value::Bytes(bytes)
+            FieldValue::Bytes(bytes)
         }
         other => {
             skip_field(other, tag, rest, DecodeContext::default()).map_err(malformed)?;
-            Value::Other
+            FieldValue::Other
         }
     };
     Ok(Some((tag, value)))

@@ -2,10 +2,10 @@
 
 use super::{CoalescedRequest, MOST};
 use crate::dispatch::RoutedRequest;
-use crate::requests::ReadConsistency;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_common::Keyspace;
+use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::batch::PassthroughKind;
 use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest};

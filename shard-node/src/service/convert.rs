@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use fulcrum_common::key::{bytes_of, validate_batch, validate_write};
+use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::wire::{types, v1};
 use fulcrum_common::{ClusterMap, Keyspace};
 use fulcrum_types::{
-    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, Level, LogPosition, Mutation, Operation, Query,
-    ReadRequest, RecordedOutcome, RequestError, SessionToken, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, Mutation, Operation, Query, RecordedOutcome,
+    RequestError, SessionToken, Versioned, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl Frame {
         let keyspace = self.keyspace(&wire.keyspace)?;
         let consistency = self.consistency(keyspace, wire.options)?;
         let group = keyspace.group_of(&wire.key);
-        Ok(self.request(keyspace, group, consistency.of(group, vec![wire.key])))
+        Ok(self.request(keyspace, group, consistency.request(group, Query::get(vec![wire.key]))))
     }
 
     fn consistency(
@@ -127,7 +128,7 @@ impl Frame {
         let parts = split(wire.keys, |key| keyspace.group_of(key));
         let part = |(group, (at, keys))| Part {
             at,
-            request: self.request(keyspace, group, consistency.of(group, keys)),
+            request: self.request(keyspace, group, consistency.request(group, Query::get(keys))),
         };
         Ok(parts.into_iter().map(part).collect())
     }
@@ -166,24 +167,6 @@ impl Frame {
             keyspace.group_of(&wire.key),
             Operation::Outcome(key.try_into()?),
         ))
-    }
-}
-
-/// Consistency level and session of a read.
-struct ReadConsistency {
-    level: Level,
-    acceptable: Vec<Level>,
-    session: Option<SessionToken>,
-}
-
-impl ReadConsistency {
-    fn of(&self, group: GroupId, keys: Vec<Bytes>) -> Operation {
-        Operation::Read(ReadRequest {
-            level: self.level,
-            acceptable: self.acceptable.clone(),
-            seen: seen(self.session.as_ref(), group),
-            query: Query::get(keys),
-        })
     }
 }
 
@@ -284,6 +267,7 @@ pub(super) fn outcomes(answered: Answered) -> PartAnswer<v1::batch_write_respons
 mod tests {
     use super::*;
     use fulcrum_common::{ClusterId, KeyspaceOptions, NodeInfo};
+    use fulcrum_types::ReadRequest;
     use fulcrum_types::{MapVersion, Mode, NodeId};
 
     fn map() -> ClusterMap {

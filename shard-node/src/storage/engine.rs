@@ -209,9 +209,9 @@ impl Engine {
     }
 }
 
-type Started = (Database, [Keyspace; Space::ALL.len()], Keyspace);
+type OpenedEngine = (Database, [Keyspace; Space::ALL.len()], Keyspace);
 
-fn start(store: &Path, options: FjallOptions) -> Result<Started, fjall::Error> {
+fn start(store: &Path, options: FjallOptions) -> Result<OpenedEngine, fjall::Error> {
     let database = Database::builder(store)
         .cache_size(options.cache_bytes)
         .max_journaling_size(options.journal_bytes.max(64 * MIB))

@@ -49,7 +49,7 @@ impl Discarded {
     }
 }
 
-enum Job {
+enum ReclaimJob {
     Discard {
         space: Space,
         start: Bytes,
@@ -61,7 +61,7 @@ enum Job {
 
 /// The thread. Dropping this stops it after its current step.
 pub(super) struct Reclaimer {
-    jobs: Option<Sender<Job>>,
+    jobs: Option<Sender<ReclaimJob>>,
     stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -87,7 +87,7 @@ impl Reclaimer {
 
     pub(super) fn discard(&self, space: Space, start: Bytes, end: Bytes) -> Discarded {
         let done = Discarded::default();
-        let job = Job::Discard {
+        let job = ReclaimJob::Discard {
             space,
             start,
             end,
@@ -101,10 +101,10 @@ impl Reclaimer {
 
     pub(super) fn compact(&self) {
         // If the thread has ended, the space is freed by later merges.
-        let _ = self.order(Job::Compact);
+        let _ = self.order(ReclaimJob::Compact);
     }
 
-    fn order(&self, job: Job) -> bool {
+    fn order(&self, job: ReclaimJob) -> bool {
         self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok())
     }
 }
@@ -129,7 +129,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(&self, inbox: &Receiver<Job>) {
+    fn run(&self, inbox: &Receiver<ReclaimJob>) {
         let mut compaction_due: Option<Mono> = None;
         loop {
             let job = match compaction_due {
@@ -137,7 +137,7 @@ impl Worker {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
             match job {
-                Ok(Job::Discard {
+                Ok(ReclaimJob::Discard {
                     space,
                     start,
                     end,
@@ -154,7 +154,7 @@ impl Worker {
                     }
                     done.0.store(true, Ordering::Release);
                 }
-                Ok(Job::Compact) => {
+                Ok(ReclaimJob::Compact) => {
                     compaction_due.get_or_insert_with(|| SystemClock.now().mono + self.compact_after);
                 }
                 Err(RecvTimeoutError::Timeout) => {

@@ -19,7 +19,7 @@ use fulcrum_common::wire::internal::TracedEntry;
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Answered, GroupId, GroupRequest, Index, Mono, NodeId, RequestError, TraceContext};
-use requests::Requests;
+use requests::RequestSpans;
 use std::time::Duration;
 
 /// Maximum number of requests, and of entries from primaries, that are traced at the same time. Others are processed
@@ -34,7 +34,7 @@ pub(crate) type Traced = (Index, TraceContext);
 /// All traced requests and entries.
 #[derive(Default)]
 pub(crate) struct Traces {
-    requests: Requests,
+    requests: RequestSpans,
     entries: Entries,
 }
 

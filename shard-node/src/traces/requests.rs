@@ -47,21 +47,21 @@ struct Entry {
 }
 
 #[derive(Default)]
-pub(super) struct Requests {
+pub(super) struct RequestSpans {
     followed: HashMap<RequestId, Followed>,
     /// Traced log entries by position. If the response does not wait for all backups, the entry stays here until they
     /// have acknowledged it.
-    places: BTreeMap<(GroupId, Index), Place>,
+    places: BTreeMap<(GroupId, Index), TracedWrite>,
     /// Number of event loop iterations so far.
     iteration: u64,
 }
 
-enum Place {
+enum TracedWrite {
     Asked(RequestId),
     Answered(Box<(TraceContext, Entry)>),
 }
 
-impl Requests {
+impl RequestSpans {
     pub(super) fn is_empty(&self) -> bool {
         self.followed.is_empty() && self.places.is_empty()
     }
@@ -126,7 +126,8 @@ impl Requests {
                 sent_to: Vec::new(),
                 acknowledged: Vec::new(),
             });
-            self.places.insert((followed.group, position.index), Place::Asked(*id));
+            self.places
+                .insert((followed.group, position.index), TracedWrite::Asked(*id));
         }
     }
 
@@ -144,10 +145,13 @@ impl Requests {
         }
     }
 
-    fn entry_mut<'a>(followed: &'a mut HashMap<RequestId, Followed>, place: &'a mut Place) -> Option<&'a mut Entry> {
+    fn entry_mut<'a>(
+        followed: &'a mut HashMap<RequestId, Followed>,
+        place: &'a mut TracedWrite,
+    ) -> Option<&'a mut Entry> {
         match place {
-            Place::Asked(id) => followed.get_mut(id)?.entry.as_mut(),
-            Place::Answered(rest) => Some(&mut rest.1),
+            TracedWrite::Asked(id) => followed.get_mut(id)?.entry.as_mut(),
+            TracedWrite::Answered(rest) => Some(&mut rest.1),
         }
     }
 
@@ -181,7 +185,7 @@ impl Requests {
     pub(super) fn acknowledged(&mut self, from: NodeId, group: GroupId, through: Index, now: Mono) {
         let mut complete = Vec::new();
         for (at, place) in self.places.range_mut((group, Index::ZERO)..=(group, through)) {
-            let answered = matches!(place, Place::Answered(_));
+            let answered = matches!(place, TracedWrite::Answered(_));
             let Some(entry) = Self::entry_mut(&mut self.followed, place) else {
                 continue;
             };
@@ -194,7 +198,7 @@ impl Requests {
             }
         }
         for at in complete {
-            if let Some(Place::Answered(rest)) = self.places.remove(&at) {
+            if let Some(TracedWrite::Answered(rest)) = self.places.remove(&at) {
                 let (parent, entry) = *rest;
                 record_replication(&Anchor::now(), parent, &entry, now);
             }
@@ -227,7 +231,8 @@ impl Requests {
         if let Some(done) = entry.replicated(receipt) {
             record_replication(&anchor, context, &entry, done);
         } else if !entry.sent_to.is_empty() {
-            self.places.insert(place, Place::Answered(Box::new((context, entry))));
+            self.places
+                .insert(place, TracedWrite::Answered(Box::new((context, entry))));
         }
     }
 
@@ -243,8 +248,8 @@ impl Requests {
 
     pub(super) fn expire(&mut self, now: Mono) {
         self.places.retain(|_, place| match place {
-            Place::Asked(_) => true,
-            Place::Answered(rest) => now.since(rest.1.ordered) < ACK_TIMEOUT,
+            TracedWrite::Asked(_) => true,
+            TracedWrite::Answered(rest) => now.since(rest.1.ordered) < ACK_TIMEOUT,
         });
     }
 }

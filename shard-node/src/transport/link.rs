@@ -113,25 +113,25 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
 }
 
 /// Why a stream ended.
-struct End {
+struct StreamEnd {
     reason: String,
     /// The peer rejected the stream. It will probably reject the next one, too, so the delay keeps growing.
     refused: bool,
 }
 
 /// Sends messages until the stream ends. Returns the reason.
-async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> End {
+async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc<Outgoing>) -> StreamEnd {
     let batches = Batches {
         queue: queue.clone(),
         introduction: Some(hello),
     };
     let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_MESSAGE_BYTES);
     match client.link(batches).await {
-        Ok(closed) => End {
+        Ok(closed) => StreamEnd {
             reason: closed.into_inner().reason,
             refused: false,
         },
-        Err(status) => End {
+        Err(status) => StreamEnd {
             refused: matches!(
                 status.code(),
                 Code::FailedPrecondition | Code::InvalidArgument | Code::Unauthenticated

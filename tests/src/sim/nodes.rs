@@ -318,8 +318,8 @@ impl World {
     fn observed(&mut self, node: NodeId, observation: &Observation) {
         let what = match observation {
             Observation::RoleChanged { .. } => "role change",
-            Observation::TookOver { group, .. } => {
-                self.check_old_lease(*group, node);
+            Observation::TookOver { group, epoch, .. } => {
+                self.check_old_lease(*group, node, *epoch);
                 "take-over"
             }
             Observation::CertificateOpened { group, .. } | Observation::DivergenceRecorded { group, .. }

@@ -7,7 +7,7 @@ use super::time::MS;
 use super::world::{SimulationEvent, World};
 use fulcrum_replication::Message;
 use fulcrum_replication::ordered::Body;
-use fulcrum_types::{GroupId, Member, NodeId};
+use fulcrum_types::{Epoch, GroupId, Member, NodeId};
 
 impl World {
     /// Checks a vote that leaves a node, and counts fetched entries.
@@ -34,12 +34,16 @@ impl World {
     }
 
     /// Checks that no other replica of a voting group has a lease when a new primary begins to serve.
-    pub(super) fn check_old_lease(&mut self, group: GroupId, new: NodeId) {
+    pub(super) fn check_old_lease(&mut self, group: GroupId, new: NodeId, epoch: Epoch) {
         if !self.plan.mode_of(group).is_voting() || self.plan.profile == Profile::BeyondBound {
             return;
         }
         let mut others = self.plan.nodes.iter().copied().filter(|node| *node != new);
-        if let Some(old) = others.find(|node| self.has_lease(group, *node)) {
+        // A paused node can complete its takeover after a later epoch has begun. It must then have no lease itself.
+        let is_successor = |node: NodeId| {
+            self.status(group, node).is_some_and(|status| status.epoch > epoch) && !self.has_lease(group, new)
+        };
+        if let Some(old) = others.find(|node| self.has_lease(group, *node) && !is_successor(*node)) {
             let reason = format!("{new} leads {group}, but {old} still has a lease");
             self.fail("voting", reason);
         }

@@ -33,7 +33,7 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
     if difference.iter().sum::<i128>() != 0 {
         return Choice::Impossible;
     }
-    let mut search = Search::new(difference, moves, budget);
+    let mut search = ChoiceSearch::new(difference, moves, budget);
     let open = (0..difference.len()).filter(|&account| difference[account] != 0);
     if open.into_iter().any(|account| !search.is_reachable(account)) {
         return Choice::Impossible;
@@ -45,7 +45,7 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
     }
 }
 
-struct Search<'a> {
+struct ChoiceSearch<'a> {
     moves: &'a [Move],
     /// Indices of the moves of each account.
     of: Vec<Vec<usize>>,
@@ -59,10 +59,10 @@ struct Search<'a> {
     budget: u64,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ChoiceSearch<'a> {
     fn new(difference: &[i128], moves: &'a [Move], budget: u64) -> Self {
         let accounts = difference.len();
-        let mut search = Search {
+        let mut search = ChoiceSearch {
             moves,
             of: vec![Vec::new(); accounts],
             missing: difference.to_vec(),

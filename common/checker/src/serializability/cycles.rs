@@ -40,7 +40,7 @@ pub(super) struct Found {
 
 /// Returns one cycle for each strongly connected component and for each real-time violation.
 pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> Found {
-    let mut search = Search::new(graph);
+    let mut search = CycleSearch::new(graph);
     let mut found = Found::default();
     let mut tangled = vec![false; graph.nodes()];
     let flow = Tangles::of(graph, Kind::FLOW);
@@ -58,9 +58,9 @@ pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> Found {
 }
 
 /// A node, and whether the path entered it by an rw edge.
-type State = (usize, bool);
+type PathNode = (usize, bool);
 
-struct Search<'a> {
+struct CycleSearch<'a> {
     graph: &'a Graph,
     /// How each state was last reached: the number of the search, the index of the edge, and whether the path had
     /// entered the previous node by an rw edge.
@@ -69,9 +69,9 @@ struct Search<'a> {
     budget: u64,
 }
 
-impl<'a> Search<'a> {
+impl<'a> CycleSearch<'a> {
     fn new(graph: &'a Graph) -> Self {
-        Search {
+        CycleSearch {
             graph,
             reached: vec![(0, 0, false); 2 * graph.nodes()],
             number: 0,
@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
     fn with_rw_apart(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
         for edge in rw {
             let inside = |e: &Edge| tangles.of[e.to] == tangles.of[edge.to];
-            let apart = |(_, after_rw): State, e: &Edge| match e.kind {
+            let apart = |(_, after_rw): PathNode, e: &Edge| match e.kind {
                 _ if !inside(e) => None,
                 Kind::Rw if after_rw || e.to == edge.from => None,
                 Kind::Rw => Some((e.to, true)),
@@ -166,9 +166,14 @@ impl<'a> Search<'a> {
 
     /// Returns the shortest path from a state to a node. The path has at least one edge, and its last edge is not an rw
     /// edge.
-    fn shortest(&mut self, from: State, to: usize, step: impl Fn(State, &Edge) -> Option<State>) -> Option<Vec<Edge>> {
+    fn shortest(
+        &mut self,
+        from: PathNode,
+        to: usize,
+        step: impl Fn(PathNode, &Edge) -> Option<PathNode>,
+    ) -> Option<Vec<Edge>> {
         self.number += 1;
-        let slot = |(node, after_rw): State| 2 * node + usize::from(after_rw);
+        let slot = |(node, after_rw): PathNode| 2 * node + usize::from(after_rw);
         let mut open = VecDeque::from([from]);
         while let Some(state) = open.pop_front() {
             for at in self.graph.out(state.0) {
@@ -190,7 +195,7 @@ impl<'a> Search<'a> {
         None
     }
 
-    fn way_back(&self, from: State, to: State) -> Vec<Edge> {
+    fn way_back(&self, from: PathNode, to: PathNode) -> Vec<Edge> {
         let mut edges = Vec::new();
         let mut state = to;
         loop {
@@ -274,7 +279,7 @@ fn against_real_time(
     }
     late.sort_by_key(|&place| transactions[place].returned);
     let reversed = graph.reversed();
-    let mut search = Search::new(&reversed);
+    let mut search = CycleSearch::new(&reversed);
     let mut shown = vec![false; graph.nodes()];
     for (n, &place) in late.iter().enumerate() {
         let end = transactions[place].returned.unwrap_or(u64::MAX);
@@ -317,7 +322,7 @@ fn latest_begins(graph: &Graph, transactions: &[Transaction], tangles: &Tangles)
     latest
 }
 
-impl Search<'_> {
+impl CycleSearch<'_> {
     /// For a reversed graph: returns the shortest path from `place` to a node that satisfies `is_goal`, as edges of the
     /// original graph.
     fn back_to(&mut self, place: usize, is_goal: impl Fn(usize) -> bool) -> Option<Vec<Edge>> {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The isolation that a simulated store provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Store {
+enum Isolation {
     /// Transactions run one after the other. Each takes effect at one instant between its start and its end.
     Serial,
     /// Each step takes effect at its own instant.
@@ -26,24 +26,24 @@ enum Store {
     Careless,
 }
 
-const STORES: [Store; 5] = [
-    Store::Serial,
-    Store::Unisolated,
-    Store::Snapshot,
-    Store::Stale,
-    Store::Careless,
+const STORES: [Isolation; 5] = [
+    Isolation::Serial,
+    Isolation::Unisolated,
+    Isolation::Snapshot,
+    Isolation::Stale,
+    Isolation::Careless,
 ];
 
 struct Workload {
     rng: Rng,
-    store: Store,
+    store: Isolation,
     keys: u64,
     steps: u64,
     /// One transaction in this many has an unknown outcome.
     unknown: u64,
 }
 
-type State = BTreeMap<u64, Vec<Element>>;
+type Lists = BTreeMap<u64, Vec<Element>>;
 
 impl Workload {
     fn key(n: u64) -> TransactionKey {
@@ -65,7 +65,7 @@ impl Workload {
                 .collect();
             let place = planned.len();
             match self.store {
-                Store::Unisolated => instants.extend(steps.iter().map(|_| (begin + self.rng.below(25), n, place))),
+                Isolation::Unisolated => instants.extend(steps.iter().map(|_| (begin + self.rng.below(25), n, place))),
                 _ => instants.push((effect, n, place)),
             }
             let outcome = match self.rng.below(10) {
@@ -83,15 +83,19 @@ impl Workload {
             };
             let happens = outcome == TransactionOutcome::Committed
                 || outcome == TransactionOutcome::Unknown && self.rng.below(2) == 0
-                || self.store == Store::Careless && self.rng.one_in(8);
+                || self.store == Isolation::Careless && self.rng.one_in(8);
             planned.push((transaction, steps.into_iter(), happens, effect));
         }
         instants.sort_unstable();
-        let mut states: Vec<(u64, State)> = vec![(0, State::new())];
+        let mut states: Vec<(u64, Lists)> = vec![(0, Lists::new())];
         let mut element = 0;
         for (now, _, place) in instants {
             let (transaction, steps, happens, _) = &mut planned[place];
-            let take = if self.store == Store::Unisolated { 1 } else { usize::MAX };
+            let take = if self.store == Isolation::Unisolated {
+                1
+            } else {
+                usize::MAX
+            };
             let mut state = states.last().expect("never empty").1.clone();
             let mut view = self.view(&states, transaction.invoked);
             for (key, appends) in steps.by_ref().take(take) {
@@ -110,7 +114,7 @@ impl Workload {
                     element,
                 });
                 view.entry(key).or_default().push(element);
-                let forgotten = self.store == Store::Careless && self.rng.one_in(8);
+                let forgotten = self.store == Isolation::Careless && self.rng.one_in(8);
                 if *happens && !forgotten {
                     state.entry(key).or_default().push(element);
                 }
@@ -124,14 +128,14 @@ impl Workload {
     }
 
     /// Returns the state that a transaction sees if it started at `begin`.
-    fn view(&mut self, states: &[(u64, State)], begin: u64) -> State {
+    fn view(&mut self, states: &[(u64, Lists)], begin: u64) -> Lists {
         let newest = &states[states.len() - 1].1;
         match self.store {
-            Store::Snapshot => {
+            Isolation::Snapshot => {
                 let at = states.partition_point(|(at, _)| *at < begin).saturating_sub(1);
                 states[at].1.clone()
             }
-            Store::Stale => newest.iter().map(|(key, list)| (*key, self.lagging(list))).collect(),
+            Isolation::Stale => newest.iter().map(|(key, list)| (*key, self.lagging(list))).collect(),
             _ => newest.clone(),
         }
     }
@@ -143,7 +147,7 @@ impl Workload {
     }
 }
 
-fn small(seed: u64, store: Store) -> (Vec<Transaction>, Rng) {
+fn small(seed: u64, store: Isolation) -> (Vec<Transaction>, Rng) {
     let mut rng = Rng(seed);
     let mut workload = Workload {
         keys: 1 + rng.below(3),
@@ -184,7 +188,7 @@ fn described(history: &TransactionHistory, report: &Report) -> String {
 #[test]
 fn histories_of_a_serial_store_pass() {
     for seed in 0..10_000 {
-        let history: TransactionHistory = small(seed, Store::Serial).0.into_iter().collect();
+        let history: TransactionHistory = small(seed, Isolation::Serial).0.into_iter().collect();
         let report = check(&history);
         assert_eq!(
             report.verdict(),
@@ -202,7 +206,7 @@ fn the_checker_agrees_with_the_definition() {
     for seed in 0..30_000 {
         let store = STORES[usize::try_from(seed % 5).expect("small")];
         let (mut transactions, mut rng) = small(seed, store);
-        if store == Store::Serial || rng.one_in(2) {
+        if store == Isolation::Serial || rng.one_in(2) {
             mutate(&mut transactions, &mut rng);
         }
         let expected = brute_force::is_strictly_serializable(&transactions);
@@ -316,7 +320,7 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
 /// transactions overlap.
 fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
     let mut rng = Rng(7);
-    let mut state = State::new();
+    let mut state = Lists::new();
     let mut transactions = Vec::new();
     let mut element = 0;
     for n in 0..count {

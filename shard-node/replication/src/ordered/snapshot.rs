@@ -106,7 +106,7 @@ impl Outgoing {
 pub(super) struct Incoming {
     transfer: TransferId,
     /// The sender and its incarnation. Chunks of different snapshots must not be mixed.
-    source: (NodeId, BootId),
+    pub(super) source: (NodeId, BootId),
     next: u64,
 }
 

@@ -12,11 +12,11 @@ use std::collections::HashMap;
 type Cached = Option<ValueRecord>;
 
 /// Keys are hashed with a random seed per process. This is fast, and collisions cannot be predicted.
-type Generation = HashMap<Bytes, Cached, RandomState>;
+type CacheSegment = HashMap<Bytes, Cached, RandomState>;
 
 pub(super) struct Cache {
-    young: Generation,
-    old: Generation,
+    young: CacheSegment,
+    old: CacheSegment,
     young_bytes: usize,
     /// Size limit of one generation, in bytes.
     budget: usize,
@@ -26,8 +26,8 @@ impl Cache {
     /// Creates a cache of approximately `bytes`. Zero disables it.
     pub(super) fn new(bytes: usize) -> Self {
         Cache {
-            young: Generation::default(),
-            old: Generation::default(),
+            young: CacheSegment::default(),
+            old: CacheSegment::default(),
             young_bytes: 0,
             budget: bytes / 2,
         }

@@ -70,9 +70,14 @@ impl OrderedReplica {
         let Some(election) = &self.backup.campaign.election else {
             return false;
         };
-        let longest = election.votes.iter().max_by_key(|(_, last)| advanced(*last)).copied();
         let own = self.log.last();
-        let Some((voter, _)) = longest.filter(|(_, last)| advanced(*last) > advanced(own)) else {
+        let ahead = election
+            .votes
+            .iter()
+            .filter(|(_, last)| advanced(*last) > advanced(own));
+        // A voter that has begun to send a snapshot comes first, because it repeats lost chunks only on request.
+        let sending = self.backup.incoming.as_ref().map(|incoming| incoming.source.0);
+        let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {
             return false;
         };
         if self.mode() != Mode::Paxos || planted!(self, LeadWithLess) {
