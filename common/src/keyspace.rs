@@ -405,6 +405,12 @@ impl Keyspace {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_error_for_capital_letters_suggests_a_name() {
+        let error = validate_name("Orders").unwrap_err().to_string();
+        assert!(error.ends_with("use 'orders'"), "{error}");
+    }
+
     fn spec(change: impl FnOnce(&mut KeyspaceSpec)) -> Result<KeyspaceOptions, String> {
         let mut spec = KeyspaceSpec::default();
         change(&mut spec);

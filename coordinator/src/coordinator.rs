@@ -244,7 +244,7 @@ impl Coordinator {
                     }
                     TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
                         reason: format!(
-                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; to abort it, set `first_written` to the first key that it writes"
+                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; to abort it, set `first_written` to the first key that it writes, and set `first_written_verified`"
                         ),
                     }),
                     _ => Ok(response),

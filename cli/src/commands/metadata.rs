@@ -33,7 +33,7 @@ fn render(repaired: &MetadataRepair) -> String {
         return "the metadata store is up to date; nothing was changed\n".to_owned();
     }
     format!(
-        "restored the metadata store to revision {}: {} keys written, {} keys removed\n",
+        "restored the metadata store to revision {} (keys written: {}, removed: {})\n",
         repaired.revision, repaired.written, repaired.removed
     )
 }

@@ -222,7 +222,8 @@ fn lag(group: &GroupStatus) -> String {
         .filter(|replica| replica.role != Some(Role::Primary));
     match followers.max_by_key(|replica| (replica.lag_entries, replica.lag)) {
         Some(worst) if worst.lag_entries > 0 => {
-            format!("{}: {} entries, {}", worst.node, worst.lag_entries, latency(worst.lag))
+            let unit = if worst.lag_entries == 1 { "entry" } else { "entries" };
+            format!("{}: {} {unit}, {}", worst.node, worst.lag_entries, latency(worst.lag))
         }
         _ => "none".to_owned(),
     }

@@ -3,6 +3,7 @@
 mod alter;
 mod backup;
 mod clocks;
+mod contention;
 mod force;
 mod lifecycle;
 mod metadata_outage;

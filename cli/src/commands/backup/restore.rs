@@ -196,11 +196,11 @@ fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOption
     }
     if args.groups.is_some_and(|wanted| wanted != groups) {
         let remedy = "omit --groups, or restore under another name with --as";
-        return Some((format!("it has {groups} groups"), remedy));
+        return Some((format!("it has {}", number_of(groups.into(), "group")), remedy));
     }
     if args.replication_factor.is_some_and(|wanted| wanted != replicas) {
         let remedy = "omit --replication-factor, or restore under another name with --as";
-        return Some((format!("it has {replicas} replicas"), remedy));
+        return Some((format!("it has {}", number_of(replicas.into(), "replica")), remedy));
     }
     None
 }
