@@ -30,7 +30,7 @@ const INBOX: usize = 1024;
 /// Calls beyond this limit fail as overloaded, and the core repeats them after a pause.
 const CALLS_PER_TRANSACTION: usize = 8;
 
-/// Time to search all groups for a transaction before an operator's abort is recorded.
+/// Time limit for searching all groups for a transaction before an operator's abort is recorded.
 const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
 
 /// Maximum number of in-doubt lists in progress. Each list asks all groups.
@@ -338,8 +338,8 @@ impl Coordinator {
         }
     }
 
-    /// Rejects an id that begins more than 30 s in the future, before any group is asked.
-    /// Groups would keep records of such an id until that time. The clock shows the groups' replicated time.
+    /// Rejects an id that begins more than 30 s in the future, before any group is asked. Groups would keep records of
+    /// such an id until that time. The check uses the groups' replicated time.
     fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
         let max_age = u64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap_or(u64::MAX);
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
@@ -353,7 +353,6 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Finds a group by its id.
     pub(crate) fn participant(&self, group: GroupId) -> Result<Participant, RequestError> {
         let view = self.0.table.view();
         let keyspace = view.map.keyspace_of(group).ok_or_else(|| RequestError::Invalid {

@@ -99,7 +99,6 @@ impl Effects {
         self.metrics.status(status, self.calls_in_flight);
     }
 
-    /// Executes one effect.
     pub(crate) fn run(&mut self, now: Mono, effect: Effect) {
         match effect {
             Effect::Call {

@@ -53,9 +53,9 @@ pub(crate) enum Wanted {
 }
 
 impl Wanted {
-    /// Returns whether the request is cancelled when its client stops waiting.
-    /// A commit with writes or conditions continues. Its client may have lost only the connection, and then repeats the
-    /// commit. An aborted attempt could not commit any more.
+    /// Returns whether the request is cancelled when its client stops waiting. A commit with writes or conditions
+    /// continues. Its client may have lost only the connection, and then repeats the commit. That retry would fail if
+    /// the coordinator had aborted the attempt.
     pub(crate) fn ends_with_its_client(&self) -> bool {
         match self {
             Wanted::Commit(plan) => plan.is_read_only(),

@@ -14,7 +14,7 @@ use futures::StreamExt;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for a group to answer.
+/// Time limit for a group to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn invalid(reason: String) -> RequestError {

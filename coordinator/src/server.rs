@@ -37,7 +37,7 @@ pub struct RunningCoordinator {
     thread: ServiceThread,
 }
 
-/// Everything that the coordinator's thread takes over at its start.
+/// The values that move to the coordinator's thread when it starts.
 struct CoordinatorParts {
     config: CoordinatorConfig,
     store: ClusterStore,

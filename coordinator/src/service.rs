@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Messages of a stream that can wait in the transport.
+/// Maximum number of messages that the transport buffers for one stream.
 const MESSAGES_AHEAD: usize = 8;
 
 /// The `Transactions` service.

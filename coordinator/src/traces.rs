@@ -1,8 +1,8 @@
 //! Traces of transactions: one span for each client request, with a child span for each call to a group.
 //!
 //! The core does not know about traces. A call for a read or a lookup carries the id of its request. Every other call
-//! names its transaction, which leads to the span. This also works for calls after the client's response, such as
-//! resolves.
+//! names its transaction, and the transaction's id identifies the span. This also works for calls after the client's
+//! response, such as resolves.
 
 use crate::event::Wanted;
 use foldhash::fast::RandomState;

@@ -45,7 +45,6 @@ const REPLY_MARGIN: Duration = Duration::from_millis(300);
 /// together.
 const MAP_BYTES_A_SECOND: usize = 10 * 1024 * 1024;
 
-/// The `Admin` service.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     pub(crate) dispatch: Arc<Dispatch>,

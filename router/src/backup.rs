@@ -49,7 +49,6 @@ const PAGES_AHEAD: usize = 2;
 const ROUNDS: u32 = 4;
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// The `Backup` service.
 #[derive(Clone)]
 pub(crate) struct BackupService {
     pub(crate) groups: Arc<dyn GroupClient>,
@@ -140,8 +139,8 @@ fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Partici
     found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
-/// Returns the groups of other keyspaces that can be the home group of a transaction in the `saved` groups. They decide
-/// whether it is committed.
+/// Returns the groups of other keyspaces that can be the home group of a transaction in the `saved` groups. Only its
+/// home group knows whether such a transaction is committed.
 fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
     let transactional: BTreeSet<Participant> = map.transactional_groups().collect();
     if transactional.is_disjoint(saved) {

@@ -1,15 +1,16 @@
 //! Assembles loss certificates from the reports of all nodes.
 //!
 //! The node that wins an epoch opens a certificate. The primary of the preceding epoch reports what was lost. If that
-//! epoch acknowledged nothing, an earlier primary must report instead. [`LossReports`] determines which one, from the
+//! epoch acknowledged nothing, an earlier primary must report instead. [`LossReports`] identifies that primary from the
 //! notes of all nodes.
 //!
 //! - A record by the primary of an epoch is complete. It goes into the last certificate that needs the report of that
 //!   epoch. The histories that began with earlier certificates did not survive.
 //! - A record by any other replica covers only that replica's log, so it may be incomplete. It goes into the
-//!   certificate of the next epoch, if the extent of that certificate is still unknown. So does a record that no
-//!   certificate needs.
-//! - A planned transfer of the primary role opens no certificate. A record that reports no loss creates none either.
+//!   certificate of the next epoch, if the extent of that certificate is still unknown. The same applies to a complete
+//!   record that no certificate needs.
+//! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
+//!   certificate either.
 
 use fulcrum_common::wire::internal::{CertificatesResponse, EpochNote, GroupMember, epoch_note::Note};
 use fulcrum_common::wire::v1::failover_report_response::Certificate;

@@ -78,7 +78,7 @@ struct ClientRequest<D> {
     in_flight: InFlightGuard,
     request: RoutedRequest,
     span: Span,
-    /// The router's own idempotency key, for a write without one.
+    /// The idempotency key that the router issued if the write had no key.
     _key_guard: Option<Box<IdempotencyKeyGuard>>,
     done: D,
 }
@@ -276,7 +276,7 @@ impl Dispatch {
         understood(self.run(request, asked_by).await?)
     }
 
-    /// Adds the router's own idempotency key to a write without one, so that the write can be repeated safely.
+    /// Adds the router's own idempotency key to a write that has no key, so that the write can be repeated safely.
     fn key_for(&self, operation: &mut Operation) -> Option<IdempotencyKeyGuard> {
         let Operation::Write(requests) = operation else {
             return None;

@@ -18,7 +18,6 @@ const STALENESS_BUCKETS: &[f64] = &[0.0, 0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0
 /// Keyspace, mode, level and operation of a request.
 type RequestKey = (KeyspaceId, &'static str, &'static str, &'static str);
 
-/// The router's metrics.
 pub(crate) struct Metrics {
     registry: Registry,
     latency: HistogramVec,
@@ -213,8 +212,8 @@ impl Metrics {
         self.receipts_violated.with_label_values(&[reason.name()]).inc();
     }
 
-    /// Counts a new watch. Returns the gauge to decrement at its end: the keyspace's series may have been replaced by
-    /// then.
+    /// Counts a new watch. Returns the gauge to decrement when the watch ends, because the keyspace's series may have
+    /// been replaced by then.
     pub(crate) fn watch_begins(&self, keyspace: &str) -> IntGauge {
         let open = self.watches.with_label_values(&[keyspace]);
         open.inc();

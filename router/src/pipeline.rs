@@ -317,8 +317,8 @@ impl KvService {
         }
     }
 
-    /// Submits an operation when the cluster map that its session has seen arrives. Drops the operation if the stream
-    /// ends first.
+    /// Waits for the cluster map version that the operation's session has seen, then submits the operation. Drops the
+    /// operation if the stream ends first.
     fn submit_later(&self, seen: MapVersion, op: Op, until: Instant, waiter: PipelineWaiter) {
         let (service, gone) = (self.clone(), waiter.outbox.gone.clone());
         tokio::spawn(async move {

@@ -15,8 +15,8 @@ use tonic::Status;
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 
 impl AdminService {
-    /// Adds placement information to the nodes and returns the rest of it. Returns `None` if the metadata store does
-    /// not answer.
+    /// Adds placement information to the nodes and returns the cluster-wide placement status. Returns `None` if the
+    /// metadata store does not answer.
     pub(crate) async fn placement_status(&self, nodes: &mut [Node]) -> Option<Placement> {
         let look = tokio::time::timeout(LOOK_WITHIN, self.store.placement_view()).await;
         let view = look.ok()?.ok()?;

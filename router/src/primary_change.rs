@@ -48,8 +48,8 @@ pub(crate) struct PrimaryChange {
 }
 
 impl AdminService {
-    /// Requests the change until the group has a new primary. Returns an error of the first request. Ignores errors of
-    /// repetitions, because the change may already be in progress.
+    /// Requests the change until the group has a new primary. Fails if the first request fails. Ignores errors from
+    /// retries, because the change may already be in progress.
     pub(crate) async fn until_led(
         &self,
         primary_change: &PrimaryChange,

@@ -30,7 +30,7 @@ const BYTES_PER_GROUP: u32 = 1024 * 1024;
 /// below 4 MiB, which is the default limit of most clients.
 const PAGE_BYTES: usize = 3 * 1024 * 1024;
 
-/// Number of pages that are traced, from the first. A complete trace of a large scan would be unreadable.
+/// Only this many pages at the start of a scan are traced. A complete trace of a large scan would be unreadable.
 const PAGES_FOLLOWED: u64 = 8;
 
 /// Version of the resume token. It is the token's first byte.

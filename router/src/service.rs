@@ -28,7 +28,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 const PAGES_AHEAD: usize = 2;
 
-/// The `Kv` service.
 #[derive(Clone)]
 pub(crate) struct KvService {
     pub(crate) dispatch: Arc<Dispatch>,

@@ -403,8 +403,8 @@ fn outcome_of<T>(result: &Result<T, StoreError>) -> &'static str {
     }
 }
 
-/// Converts the result for the replication core. All errors count as unknown, even those that changed nothing, because
-/// the core then reads the configuration back.
+/// Converts the result for the replication core. All errors count as an unknown outcome, even errors that changed
+/// nothing. The core then reads the configuration again.
 fn cas_outcome(group: GroupId, result: Result<CasResult, StoreError>) -> CasOutcome {
     match result {
         Ok(CasResult::Won(configuration)) => CasOutcome::Won(configuration),

@@ -60,7 +60,7 @@ pub struct ShardNodeConfig {
     pub tls: TlsConfig,
 }
 
-/// Queue limits. What exceeds them is rejected or dropped, and counted.
+/// Queue limits. Requests and messages above a limit are rejected or dropped, and counted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
@@ -120,7 +120,7 @@ pub struct TimesConfig {
     /// last pause. It does not apply if the primary's node has no lease in the metadata store.
     #[serde(with = "duration")]
     pub failover_pause: Duration,
-    /// Upper limit of that time.
+    /// Upper limit of the pause between two failovers.
     #[serde(with = "duration")]
     pub failover_pause_max: Duration,
     /// Longest time that a shutdown spends on transferring primary roles to other nodes.

@@ -136,7 +136,7 @@ pub enum Output {
         to: Participant,
         /// The request.
         operation: Operation,
-        /// Time until the response is useless.
+        /// How long the node waits for the response.
         deadline: Duration,
     },
     /// Change a group's configuration in the metadata store. Ends with [`Event::CasOutcome`].

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// Requests that one iteration takes. The others wait until its responses have left, so that their clients can
-/// continue.
+/// Maximum number of requests per iteration. Further requests wait for a later iteration, so that finished responses
+/// reach their clients first.
 const REQUESTS_A_TURN: usize = 512;
 /// Requests that an iteration passes to the node before it releases the finished reads.
 const REQUESTS_AT_A_TIME: usize = 64;

@@ -60,7 +60,7 @@ pub(crate) struct Failpoints {
     refused: AtomicU64,
 }
 
-/// Reads the file until it is dropped. Dropping it ends the fsync faults. A wall clock offset stays.
+/// Polls the failpoint file. Dropping the watcher ends the fsync faults. A wall clock offset stays.
 pub(crate) struct FailpointWatcher {
     failpoints: Arc<Failpoints>,
     _task: AbortOnDropHandle<()>,

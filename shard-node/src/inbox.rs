@@ -205,12 +205,10 @@ impl Inbox {
         self.wake(queues);
     }
 
-    /// Queues an event.
     pub(crate) fn event(&self, event: Event) {
         self.notice(Notice::Event(Box::new(event)));
     }
 
-    /// Queues a notice.
     pub(crate) fn notice(&self, notice: Notice) {
         let mut queues = self.queues();
         if queues.closed.is_none() {
@@ -219,7 +217,6 @@ impl Inbox {
         }
     }
 
-    /// Queues a tick.
     pub(crate) fn tick(&self) {
         let mut queues = self.queues();
         queues.waiting.tick = true;
@@ -256,7 +253,8 @@ impl Inbox {
         }
     }
 
-    /// Closes the inbox when the event loop has ended. It drops what waits, and rejects or ignores everything later.
+    /// Closes the inbox when the event loop has ended. Drops all queued events. Later submissions are rejected or
+    /// ignored.
     pub(crate) fn close(&self, reason: String) {
         let mut queues = self.queues();
         queues.closed.get_or_insert(reason);
@@ -334,7 +332,7 @@ mod tests {
         let mut batch = InboxBatch::default();
         inbox.take(&mut batch).await;
         assert_eq!(batch.len(), 3);
-        // At most 4 requests may be unanswered, and 3 are.
+        // Of the 4 outstanding requests that the limit allows, 3 are in use.
         assert!(submit(&inbox).is_ok());
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
         inbox.done(2);

@@ -11,8 +11,8 @@ pub(crate) const MEMORY_MIN: ByteSize = ByteSize(32 * MIB);
 /// the rest.
 const DEFAULT_SHARE: u64 = 4;
 
-/// Upper limit for applied state that is not written yet. A restart must rebuild it from the log, which would take too
-/// long with more.
+/// Upper limit for applied state that is not written yet. A restart rebuilds this state from the log, so a higher limit
+/// would make restarts too slow.
 const APPLIED_STATE_MAX: u64 = 64 * MIB;
 /// Larger memtables would make writes wait for their flushes.
 const MEMTABLE_MAX: u64 = 64 * MIB;
@@ -38,7 +38,7 @@ pub(crate) struct MemoryShares {
 
 impl MemoryShares {
     /// Gives a quarter each to the hot records and the block cache, and 1/8 to applied state. The rest is for the
-    /// memtables of log and state. Each of them can have two more that wait to be flushed.
+    /// memtables of log and state. Log and state can each have two more memtables that wait to be flushed.
     pub(crate) fn of(memory: ByteSize) -> Self {
         let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
         let memtable = (memory.0 / 16).min(MEMTABLE_MAX);

@@ -1,8 +1,8 @@
 //! Placement service: decides which nodes hold and lead each group. It is active on one node at a time.
 //!
 //! The active node reads the metadata store, steps the placement core and applies the changes that it returns. It holds
-//! a leader key that ends with its lease. Every change compares that key, so a node that lost it without noticing
-//! cannot change anything. The other nodes only check that an active node exists.
+//! a leader key that ends with its lease. Every change is conditional on that key, so a node that lost the key without
+//! noticing cannot change anything. The other nodes only check that an active node exists.
 //!
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
 //! The service requests transfers of the primary role in the same way as an operator.

@@ -193,7 +193,6 @@ impl TwoPhase {
         false
     }
 
-    /// Calls a group.
     pub(crate) fn call(
         &mut self,
         to: Participant,

@@ -118,7 +118,7 @@ impl TwoPhase {
             return;
         };
         if transaction.evidence == Some(Evidence::Marked) {
-            // The participants already received the abort. Only the home group's own part was still open.
+            // The participants already received the abort. Only the home group's answer was outstanding.
             self.enter(key, Stage::Resolving);
             self.end_if_done(key);
             return;

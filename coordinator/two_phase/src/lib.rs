@@ -7,9 +7,9 @@
 //!
 //! **Protocol.** [`Coordinate::step`]`(now, input) -> effects` is the core's only entry point. For a [`Plan`] with
 //! several parts, the core first asks all participants except the home group to prepare. When all have voted yes, it
-//! sends their votes to the home group. The yes of the home group is the commit. The core then answers the client and
-//! notifies the other participants. A plan with one part takes a single call. A plan without writes and conditions is
-//! only validated. Every call can be repeated, because groups recognise the transaction's id.
+//! sends their votes to the home group. The transaction commits when the home group votes yes. The core then answers
+//! the client and notifies the other participants. A plan with one part takes a single call. A plan without writes and
+//! conditions is only validated. Every call can be repeated, because groups recognise the transaction's id.
 //!
 //! The core does not check whether a vote is durable. Groups answer only with results that are committed and applied in
 //! their log.

@@ -60,22 +60,24 @@ impl LookingUp {
         }
     }
 
-    /// Combines the answers of all places. Returns `None` while one is missing.
+    /// Combines the answers of all queried groups. Returns `None` while an answer is missing.
     ///
     /// The answer with the highest weight wins:
     /// - Only the home group records a commit.
     /// - A participant that has prepared names the home group. The answer of that group then counts.
-    /// - An error outweighs an abort, because that group may be the home group. Any group records an abort on request.
-    /// - `Invalid` comes from a participant that names another home group. The home group is also asked, so this counts
-    ///   least.
+    /// - An error outweighs an abort, because the group that failed may be the home group. Any group records an abort
+    ///   on request.
+    /// - `Invalid` comes from a participant that names another home group. The home group is also asked, so `Invalid`
+    ///   has the lowest weight.
     fn conclusion(&self) -> Option<Found> {
         let weight = |found: &Found| match found {
             Ok((TransactionState::Decided(Decision::Committed { .. }), _)) => 7,
             Ok((TransactionState::Promised { .. }, _)) => 6,
             Err(RequestError::Invalid { .. }) => 0,
             Err(_) => 5,
-            // A cause that justifies a retry outweighs a failed condition. The group of the condition does not know
-            // whether the transaction's reads in other groups were still valid. The home group's record may show it.
+            // A cause that justifies a retry outweighs a failed condition. The group that evaluated the condition does
+            // not know whether the reads in other groups were still valid. The home group's record may show that they
+            // were not.
             Ok((TransactionState::Decided(Decision::Aborted(cause)), _)) if cause.is_worth_a_retry() => 4,
             Ok((TransactionState::Decided(Decision::Aborted(_)), _)) => 3,
             Ok((TransactionState::NotSeen, _)) => 2,
@@ -229,8 +231,8 @@ impl TwoPhase {
     }
 }
 
-/// Converts a decision to a state. `Aborted(Expired)` is not a record: it only means that the home group creates none
-/// any more.
+/// Converts a decision to a state. `Aborted(Expired)` is not a recorded abort. It only means that the transaction is
+/// too old for the home group to record a decision.
 fn state_of(decision: Decision) -> TransactionState {
     match decision {
         Decision::Aborted(AbortCause::Expired) => TransactionState::Expired,

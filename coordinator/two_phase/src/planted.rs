@@ -52,7 +52,7 @@ bugs! {
     ForgetUnresolved,
     /// Treats a home group that no longer has a record as one that recorded an abort.
     ExpiredIsAborted,
-    /// Takes the commit of another transaction with the same id for its own.
+    /// Mistakes the commit of another transaction with the same id for its own.
     IgnoreFingerprint,
     /// Treats undecided intents that block a validation as aborted.
     UndecidedIsAborted,

@@ -457,8 +457,8 @@ impl TwoPhase {
     }
 }
 
-/// Returns the result of a transaction with a failed condition.
-/// The transaction is certainly aborted. If its reads could not be validated, the client can therefore run it again.
+/// Returns the result of a transaction with a failed condition. The transaction is certainly aborted. The client can
+/// therefore safely retry it if the reads could not be validated.
 fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,

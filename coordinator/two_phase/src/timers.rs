@@ -16,7 +16,7 @@ pub(crate) enum Timer {
     Vote(Key, usize),
     /// Repeats the call to the home group.
     Home(Key),
-    /// Abandons a transaction to its groups.
+    /// Abandons a transaction. Its groups finish it.
     Leave(Key),
     /// Sends decisions to a group again.
     Resolve(Participant),
@@ -26,7 +26,6 @@ pub(crate) enum Timer {
     LookUp(RequestId, usize),
 }
 
-/// The timer queue.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
     queue: BTreeSet<(Mono, Timer)>,

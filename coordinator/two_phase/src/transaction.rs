@@ -43,7 +43,7 @@ pub(crate) struct Transaction {
     pub(crate) unresolved: BTreeSet<Participant>,
     /// Whether the home group may forget the transaction after all participants have confirmed.
     pub(crate) forget: bool,
-    /// When the coordinator abandons the transaction to its groups.
+    /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) leave: Option<Mono>,
     /// Whether the end of the transaction was reported.
     pub(crate) ended: bool,
@@ -72,7 +72,7 @@ pub(crate) enum Stage {
     /// Asks the home group to record an abort.
     Aborting {
         cause: AbortCause,
-        /// The response to the client after the abort is recorded. Without it, the client receives the recorded cause.
+        /// The response to the client after the abort is recorded. If `None`, the client receives the recorded cause.
         error: Option<RequestError>,
     },
     /// Decided. The participants are being notified.
@@ -95,9 +95,9 @@ pub(crate) enum Evidence {
     Marked,
     /// The home group has recorded an abort.
     Recorded,
-    /// The home group has no record and creates none any more, because the transaction is too old (30 s).
-    /// Participants can release their locks. The client does not receive "aborted", because the home group may have
-    /// forgotten a commit that was resolved everywhere.
+    /// The home group has no record and will never create one, because the transaction is too old (30 s). Participants
+    /// can release their locks. The client does not receive "aborted", because the home group may have forgotten a
+    /// commit that was resolved everywhere.
     PastMaxAge,
     /// The home group has recorded the commit of another transaction with this id.
     OtherCommitted,

@@ -255,8 +255,8 @@ impl TwoPhase {
         }
     }
 
-    /// Repeats the call for a vote. After a lock timeout it repeats at once, because the group already waited.
-    /// Otherwise it pauses first.
+    /// Requests a vote again after a pause. After a lock timeout there is no pause, because the request has already
+    /// waited in the group.
     fn vote_again(&mut self, key: Key, part: usize, at_once: bool) {
         if at_once {
             self.request_vote(key, part);
@@ -318,7 +318,7 @@ impl TwoPhase {
         self.caller_left(key, request, Ended::Unknown);
     }
 
-    /// Handles a caller that stopped waiting. After the last one, the coordinator aborts the transaction, unless it
+    /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
     /// already asked the home group to commit. It then keeps the transaction for
     /// [`Options::linger`](crate::Options::linger).
     pub(crate) fn caller_left(&mut self, key: Key, request: RequestId, how: Ended) {
@@ -334,8 +334,8 @@ impl TwoPhase {
             return;
         };
         match transaction.stage {
-            // The only call may still commit the transaction. No locks are held, and no participant needs to be
-            // notified.
+            // The single call to the group may still commit the transaction. No locks are held, and no participant
+            // needs to be notified.
             Stage::Preparing if transaction.is_of_one_group() => {
                 self.remove(key);
             }

@@ -107,7 +107,7 @@ fn the_same_seed_gives_the_same_trace() {
 fn random_seeds_find_the_planted_bugs() {
     use fulcrum_two_phase::planted::Bug;
     let mut survivors = Vec::new();
-    // Another core makes the cuts. The simulation of whole nodes covers its planted bug.
+    // This simulation does not make backup cuts. The simulation of whole nodes covers their planted bug.
     for bug in Bug::ALL.iter().filter(|bug| **bug != Bug::TrustLapsedPauses) {
         let found = (0..600).find(|seed| !broken_by(|| Simulation::with_bug(*seed, *bug)).0.is_empty());
         match found {

@@ -83,7 +83,8 @@ fn group_line(
         .iter()
         .filter(|r| r.role == i32::from(v1::Role::Primary))
         .max_by_key(|r| r.epoch);
-    // A replica that reaches a majority reports none. The others are only partitioned.
+    // Use the shortest list of missing voters. If any replica reaches a majority, its list is empty, and the replicas
+    // that report missing voters are only partitioned.
     let missing = known.iter().map(|replica| &replica.missing_voters);
     let missing = missing.min_by_key(|missing| missing.len());
     let peer = |node: NodeId| leader.and_then(|leader| leader.peers.iter().find(|peer| peer.node == node.0));

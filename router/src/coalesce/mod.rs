@@ -33,7 +33,7 @@ use std::sync::Arc;
 /// that of the operations, and other requests do not wait long.
 const MOST: usize = 64;
 
-/// A coalesced request, or a single operation that found no others.
+/// A coalesced request, or a single operation that could not be coalesced.
 pub(crate) struct CoalescedRequest {
     pub(crate) request: RoutedRequest,
     /// The type of its responses.
@@ -42,7 +42,8 @@ pub(crate) struct CoalescedRequest {
     pub(crate) ids: Vec<u64>,
     /// Total size of keys and values.
     pub(crate) bytes: usize,
-    /// The router's own idempotency keys, for writes without one. They stay in flight until this is dropped.
+    /// Idempotency keys that the router issued for writes that had no key. The keys count as in flight until these
+    /// guards are dropped.
     pub(crate) key_guards: Vec<IdempotencyKeyGuard>,
 }
 

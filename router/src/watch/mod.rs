@@ -1,9 +1,9 @@
 //! Watches: streams of the changes of a key, a prefix or a keyspace, merged from the groups' logs.
 //!
 //! **Guarantee.** From each group, the client receives every change exactly once and in log order, from where the watch
-//! starts or resumes. This holds across failovers and across restarts of nodes, of this router and of the client. If it
-//! cannot be kept, the stream ends with an error that says so. This happens if the log was compacted, or if an `async`
-//! failover lost entries that were already sent.
+//! starts or resumes. This holds across failovers and across restarts of nodes, of this router and of the client. If
+//! the router cannot keep this guarantee, the stream ends with an error that says so. This happens if the log was
+//! compacted, or if an `async` failover lost entries that were already sent.
 //!
 //! **Protocol.** One task per group requests the changes after its cursor, one step at a time ([`follow`]). It requests
 //! the next step when the previous one has been queued for the client. A slow client therefore delays only its own
@@ -210,7 +210,6 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, level: Level, query: Query,
     }
 }
 
-/// An open watch.
 struct Watch {
     service: KvService,
     keyspace: Arc<Keyspace>,

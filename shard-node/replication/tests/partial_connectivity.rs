@@ -1,4 +1,4 @@
-//! Five voters, of which the primary has died. Of the others, only one reaches every replica, and it lacks the last
+//! The primary of five voters has died. Only one surviving voter reaches every replica, and it lacks the last
 //! acknowledged write. It cannot lead in `raft`, so the group stalls until the network is repaired. In `paxos`, it
 //! fetches the write from another voter and continues.
 

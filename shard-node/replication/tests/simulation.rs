@@ -530,7 +530,7 @@ fn planted_bugs_are_found() {
     assert!(survivors.is_empty(), "the simulation does not find {survivors:?}");
 }
 
-/// What happened in one or more runs. A simulation in which little happens proves little.
+/// What happened in one or more runs. These counts show whether the runs exercised the protocol.
 #[derive(Default, Debug)]
 struct Activity {
     acknowledged: u64,

@@ -37,8 +37,8 @@ impl KeyValueService {
                 match self.check_write_requests(node, &requests) {
                     Ok(()) => {
                         node.requests.insert(id, self.id, deadline);
-                        // Encoded again: the received bytes belong to a whole batch of requests, which a log entry
-                        // would keep in memory.
+                        // Encode the writes again. The received buffer holds a whole batch of requests, and a log entry
+                        // that shared the buffer would keep all of it in memory.
                         self.queue(id, now.mono, encode_writes(&requests), false);
                     }
                     Err(error) => node.reply(id, Err(error)),

@@ -33,7 +33,7 @@ pub(crate) fn open_machine(
     Ok(machine)
 }
 
-/// The bounds of a keyspace's state machines. All replicas use the same, because they derive them from the same
+/// The bounds of a keyspace's state machines. All replicas use the same bounds, because they derive them from the same
 /// options.
 fn limits(keyspace: &Keyspace) -> Limits {
     Limits {
@@ -44,8 +44,8 @@ fn limits(keyspace: &Keyspace) -> Limits {
 }
 
 impl KeyValueService {
-    /// Applies all committed entries. Their changes of the state need no durability of their own, because the log can
-    /// repeat them. The index that was applied goes to disk with the next batch.
+    /// Applies all committed entries. The state changes need not be durable, because a restart replays the log. The
+    /// index that was applied goes to disk with the next batch.
     pub(super) fn apply(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         let applied = self.apply_committed(node, now);
         self.machine.stage_applied(&mut node.io.store);

@@ -1,18 +1,18 @@
 //! Consistent cuts at one replica: the snapshots that backups read.
 //!
-//! **Promise.** A pinned snapshot contains all entries through the one that paused the group, and no later ones. It
-//! lasts for [`SNAPSHOT_LEASE`] after the pause, or after the last entry that asks to keep it. It must end, because the
-//! store cannot reclaim overwritten data while it exists. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a
-//! primary with that many rejects the next pause. Each replica lets its snapshots expire by its own clock. Another
-//! replica can thus still be full when the pause arrives. It then does not pin the new state, and readers ask other
-//! replicas. A new cut never evicts an older one.
+//! **Guarantees.** A pinned snapshot contains all entries through the one that paused the group, and no later ones. It
+//! lasts for [`SNAPSHOT_LEASE`] after the pause, or after the last entry that asks to keep it. Snapshots must expire,
+//! because they keep the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots,
+//! and a primary with that many rejects the next pause. Each replica lets its snapshots expire by its own clock.
+//! Another replica can thus still be at the limit when the pause arrives. It then does not pin the new state, and
+//! readers ask other replicas. A new cut never evicts an older one.
 //!
-//! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release alike. `state_machine/cut.rs`
-//! says what they mean for the group. Reads name the cut's id and the position of the pause, and any replica with that
-//! state can answer. A replica that has not applied the pause yet, or was restarted since, answers that the cut is
-//! gone.
+//! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release the same snapshots.
+//! `state_machine/cut.rs` says what they mean for the group. Reads name the cut's id and the position of the pause, and
+//! any replica with that state can answer. A replica that has not applied the pause yet, or was restarted since,
+//! answers that the cut is gone.
 //!
-//! **Left out.** The reader combines pages and verdicts (`fulcrum_two_phase::cut`).
+//! **Out of scope.** The reader combines pages and verdicts (`fulcrum_two_phase::cut`).
 
 use super::KeyValueService;
 use super::transactions::{Arrival, check_ids};

@@ -1,6 +1,6 @@
 //! Advances replicated time in groups without writes, so that values still expire.
 //!
-//! **Promise.** Expired values and old tombstones are removed soon after they are due, on every replica. Watches see
+//! **Guarantees.** Expired values and old tombstones are removed soon after they are due, on every replica. Watches see
 //! the removals.
 //!
 //! **Protocol.** Only log entries carry replicated time, because all replicas must judge by the same time. If something
@@ -10,8 +10,8 @@
 //! values. If it leaves some behind, the next no-op follows at once. At most [`GROUPS_PER_TICK`] groups are checked in
 //! one tick, so that many expiries at one moment cannot delay lease renewals.
 //!
-//! **Left out.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to clients,
-//! and the next entry removes them.
+//! **Out of scope.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to
+//! clients, and the next entry removes them.
 
 use super::KeyValueService;
 use crate::bugs::Bug;
@@ -63,7 +63,7 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Whether the entries since the last check did not remove everything that was due by their time.
+    /// Whether the entries applied since the last check left expired records behind.
     fn left_some_behind(&self, due: ReplicatedTime) -> bool {
         let applied = self.machine.applied();
         applied.position.index > self.expiry.checked_at && due <= applied.time

@@ -1,10 +1,10 @@
 //! Transactions that are prepared here and not decided as far as this replica knows. The primary finds the decision if
 //! the coordinator does not report it.
 //!
-//! **Promise.** A dead coordinator leaves no transaction in doubt. Without heartbeats the primary acts after
+//! **Guarantees.** A dead coordinator leaves no transaction in doubt. Without heartbeats the primary acts after
 //! `in_doubt_timeout`, and with heartbeats after `in_doubt_max`. It asks the home group to record an abort and repeats
-//! that until it gets an answer. It then follows what the home group has on record: this abort, or an earlier decision.
-//! A new primary starts both timeouts again.
+//! that until it gets an answer. The primary then applies the decision that the home group has recorded: this abort, or
+//! an earlier decision. A new primary starts both timeouts again.
 //!
 //! **Protocol.** Each transaction has one scheduled check. A heartbeat only records its time, so it costs little. If
 //! the check finds a new heartbeat, it schedules the next check.
@@ -149,7 +149,7 @@ impl InDoubt {
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Plans the next check. Does nothing if the transaction is no longer in doubt.
+    /// Schedules the next check. Does nothing if the transaction is no longer in doubt.
     fn check_at(&mut self, id: TransactionId, at: Mono) {
         let Some(doubt) = self.doubts.get_mut(&id) else { return };
         let before = std::mem::replace(&mut doubt.next, Next::Check(at));
@@ -183,7 +183,8 @@ impl InDoubt {
         Some(id)
     }
 
-    /// When the primary asks for the decision: `timeout` after the last heartbeat, and `at_most` after the prepare.
+    /// When the primary asks for the decision: `timeout` after the last heartbeat, but no later than `at_most` after
+    /// the prepare.
     fn times_out(&self, id: TransactionId, timeout: Duration, at_most: Duration) -> Mono {
         let Some(doubt) = self.doubts.get(&id) else {
             return Mono(0);
@@ -194,7 +195,7 @@ impl InDoubt {
 }
 
 impl KeyValueService {
-    /// Starts to follow a transaction that was prepared here. It is in doubt until its decision is known.
+    /// Starts to track a transaction that was prepared here. It is in doubt until its decision is known.
     pub(super) fn track_doubt(&mut self, node: &NodeContext, now: Mono, id: TransactionId) {
         if self.log.is_primary() {
             let next = now + node.settings.in_doubt_timeout;
@@ -202,14 +203,14 @@ impl KeyValueService {
         }
     }
 
-    /// Stops following a transaction that is resolved here. Returns whether this primary had asked for the decision.
+    /// Stops tracking a transaction that is resolved here. Returns whether this primary had asked for the decision.
     pub(super) fn end_doubt(&mut self, id: TransactionId) -> bool {
         self.transactions.decisions.remove(&id);
         self.transactions.known.remove(&id);
         self.transactions.in_doubt.remove(id)
     }
 
-    /// Starts to follow all prepared transactions in the state, at a new primary.
+    /// Starts to track all prepared transactions in the state, at a new primary.
     pub(super) fn track_doubts(&mut self, node: &NodeContext, now: Mono) {
         self.transactions.in_doubt.clear();
         let ids: Vec<TransactionId> = self.machine.prepared().map(|(id, _)| id).collect();
@@ -253,9 +254,9 @@ impl KeyValueService {
         }
     }
 
-    /// Aborts a transaction in doubt after its home group was drained and removed. It was not committed, because a
-    /// drained group has no unresolved commits. A new primary must first apply the entries that it inherited: they can
-    /// include the commit.
+    /// Aborts a transaction in doubt after its home group was drained and removed. The transaction cannot have
+    /// committed, because a drained group has no unresolved commits. A new primary must first apply the entries that it
+    /// inherited: they can include the commit.
     fn abort_without_home(&mut self, id: TransactionId) {
         let is_current = self.log.last_status().ready && !self.log.has_committed();
         if is_current {
@@ -264,7 +265,7 @@ impl KeyValueService {
         }
     }
 
-    /// Handles the home group's answer to [`CallPurpose::Decide`], or its absence.
+    /// Handles the home group's answer to [`CallPurpose::Decide`], or the failure of that call.
     pub(super) fn on_decision(&mut self, now: Mono, id: TransactionId, result: Result<Answered, RequestError>) {
         self.transactions.in_doubt.check_at(id, now + RETRY_AFTER);
         let Ok(Answered {
@@ -277,7 +278,7 @@ impl KeyValueService {
         self.learn(id, verdict_of(&decision));
     }
 
-    /// Plans to propose a decision at the end of this iteration, if the transaction is still prepared here.
+    /// Queues a decision to be proposed at the end of this iteration, if the transaction is still prepared here.
     pub(super) fn learn(&mut self, id: TransactionId, verdict: Verdict) {
         if self.log.is_primary() && self.machine.promise_to(id).is_some() {
             self.remember_verdict(id, verdict);

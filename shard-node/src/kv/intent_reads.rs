@@ -3,10 +3,10 @@
 //! An intent is a write of a prepared transaction. Only the transaction's home group knows whether the write takes
 //! effect.
 //!
-//! **Promise.** If a read's level covers acknowledged writes, the read sees every acknowledged commit, even one that is
-//! not resolved here. A read does not wait for undecided transactions: if the home group answers "undecided" after the
-//! read began, the commit comes after the read. A read never guesses. Without an answer of the home group it fails as
-//! locked at its deadline.
+//! **Guarantees.** If a read's level covers acknowledged writes, the read sees every acknowledged commit, even one that
+//! is not resolved here. A read does not wait for undecided transactions: if the home group answers "undecided" after
+//! the read began, the commit comes after the read. A read never guesses. Without an answer of the home group it fails
+//! as locked at its deadline.
 //!
 //! **Protocol.** The read is evaluated on the current values, and the intents on its keys are noted. The lease is
 //! checked for that moment. If an intent matters at the read's level, the read waits while the home group is asked. One
@@ -128,8 +128,8 @@ impl KeyValueService {
         Ok(found.into_iter().map(spot).collect())
     }
 
-    /// Returns a read that found intents if their decisions are known here. Otherwise the read waits for the home
-    /// groups.
+    /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise the read
+    /// waits for the home groups.
     pub(super) fn await_decisions(
         &mut self,
         node: &mut NodeContext,
@@ -193,7 +193,7 @@ impl KeyValueService {
         }
     }
 
-    /// Handles the home group's answer to [`CallPurpose::LookUp`], or its absence.
+    /// Handles the home group's answer to [`CallPurpose::LookUp`], or the failure of that call.
     pub(super) fn on_lookup(
         &mut self,
         node: &mut NodeContext,
@@ -238,9 +238,9 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Plans to repeat a lookup. If the home group was removed, the read starts again instead: the primary resolves the
-    /// transaction without the home group. This replica must not conclude anything, because it can lag behind the
-    /// primary.
+    /// Schedules the retry of a lookup. If the home group was removed, the read starts again instead: the primary
+    /// resolves the transaction without the home group. This replica must not conclude anything, because it can lag
+    /// behind the primary.
     fn retry_lookup(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) {
         let pending_reads = &mut self.transactions.pending_reads;
         let Some(read) = pending_reads.reads.get(&id) else {
@@ -317,7 +317,8 @@ impl KeyValueService {
                 };
                 merge_rows(rows, complete, limit, committed);
                 if rows.is_empty() && !*complete {
-                    // The client could not continue such a scan. By now, the intents are being resolved.
+                    // An incomplete scan without rows gives the client no key to resume from. Evaluate the read again,
+                    // because the intents are being resolved by now.
                     self.ask_permit(evaluated.id, evaluated.read);
                     return None;
                 }

@@ -37,12 +37,12 @@ impl Claim {
     }
 }
 
-/// A waiting request without locks to which new prepares give way.
+/// A waiting request that holds no locks and has precedence over new prepares.
 #[derive(Clone, Copy, Debug)]
 struct Precedence {
-    /// It wants to lock the key exclusively.
+    /// The request wants to lock the key exclusively.
     exclusive: bool,
-    /// The oldest transaction that blocks it.
+    /// The oldest transaction that blocks the request.
     oldest: Rank,
 }
 
@@ -52,11 +52,11 @@ pub(super) struct LockWaiter {
     /// The command to propose again.
     pub(super) command: Bytes,
     pub(super) arrived: Mono,
-    /// When it began to wait.
+    /// When the request began to wait.
     pub(super) since: Mono,
-    /// When it stops waiting.
+    /// When the request stops waiting.
     pub(super) until: Mono,
-    /// The transaction that it waits for.
+    /// The transaction that the request waits for.
     pub(super) by: TransactionId,
     /// The claim of a prepare. Other requests hold no locks while they wait.
     pub(super) claim: Option<Claim>,
@@ -139,7 +139,6 @@ impl LockQueue {
         self.waiters.insert(id, waiter);
     }
 
-    /// Removes a waiting request.
     pub(super) fn take(&mut self, id: RequestId) -> Option<LockWaiter> {
         let waiter = self.waiters.remove(&id)?;
         self.deadlines.remove(&(waiter.until, id));
@@ -232,7 +231,8 @@ impl LockQueue {
         Some(transaction)
     }
 
-    /// The transactions that requests wait for, each with whether it was proposed again and is not applied yet.
+    /// The transactions that requests wait for. The flag is true if the transaction's prepare was proposed again and is
+    /// not applied yet.
     #[cfg(debug_assertions)]
     pub(super) fn waited_for(&self) -> impl Iterator<Item = (TransactionId, bool)> {
         let holders = self.by_holder.keys().copied();
@@ -240,7 +240,7 @@ impl LockQueue {
     }
 }
 
-/// The locks that prepares which are woken together will get.
+/// The locks that one batch of woken prepares will take.
 #[derive(Default)]
 struct Granted {
     exclusive: BTreeMap<Bytes, TransactionId>,

@@ -1,19 +1,19 @@
 //! Requests that wait for locks, in the memory of the primary (rule 16).
 //!
-//! **Promise.** No wake-up is lost, and no request waits forever. A request is proposed again when the transaction that
-//! it waits for releases its locks. After `lock_wait` it fails as locked, and its sender sends it again. "Blocked" is
-//! not an outcome and is not recorded. When the role changes, all waiting requests fail with NOT_PRIMARY, because they
-//! were not ordered.
+//! **Guarantees.** No wake-up is lost, and no request waits forever. A request is proposed again when the transaction
+//! that it waits for releases its locks. After `lock_wait` it fails as locked, and its sender sends it again. "Blocked"
+//! is not an outcome and is not recorded. When the role changes, all waiting requests fail with NOT_PRIMARY, because
+//! they were not ordered.
 //!
 //! **Protocol.** The state machine detects a conflict when it applies a command. The request then waits for the
-//! transaction that holds the lock. When that releases its locks, its waiters are proposed again in one batch: first
-//! those without locks, in order of arrival, then prepares, the youngest first. If several prepares want the same key,
-//! only the first is proposed. The others wait for it, as it is about to hold the lock. If it does not get the lock,
-//! they are proposed in turn. Each holder is thus older than the previous one, so the oldest prepare gets the lock
-//! after finitely many others.
+//! transaction that holds the lock. When the holder releases its locks, its waiters are proposed again in one batch:
+//! first those without locks, in order of arrival, then prepares, the youngest first. If several prepares want the same
+//! key, only the first is proposed. The others wait for the first prepare, which is about to hold the lock. If that
+//! prepare does not get the lock, the others are proposed in turn. Each holder is thus older than the previous one, so
+//! the oldest prepare gets the lock after finitely many others.
 //!
 //! **Fairness.** Readers that hold shared locks one after the other could block a writer forever. A new prepare
-//! therefore gives way, which aborts its transaction,
+//! therefore aborts its transaction to give way:
 //! - to an older prepare that waits for an exclusive lock on a key that the new one would lock as shared,
 //! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`], if one of the transactions
 //!   that block it is older than the new prepare. Wait-die would abort the new prepare, too, if it wanted the key
@@ -34,7 +34,7 @@ use std::time::Duration;
 const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 
 impl KeyValueService {
-    /// Lets a request wait that found a lock when it was applied.
+    /// Queues a request that ran into a lock when its command was applied.
     pub(super) fn wait_for_lock(
         &mut self,
         node: &mut NodeContext,
@@ -135,7 +135,7 @@ impl KeyValueService {
         }
     }
 
-    /// Proposes the requests that wait for a request that will not be ordered.
+    /// Handles a request that will not be ordered: proposes the other requests that were waiting for it.
     pub(super) fn will_not_be_ordered(&mut self, node: &mut NodeContext, now: Now, id: RequestId) {
         if let Some(transaction) = self.transactions.lock_queue.woken_lost(id) {
             self.wake(node, now, transaction);

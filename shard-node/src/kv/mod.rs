@@ -3,7 +3,7 @@
 //! The service checks requests, proposes commands, asks for read permits, applies committed entries to the state
 //! machine and answers clients.
 //!
-//! **Promise.** The service answers every request exactly once: with a response and its receipt, with an error (the
+//! **Guarantees.** The service answers every request exactly once: with a response and its receipt, with an error (the
 //! request was not applied), or with UNKNOWN (the request may have been applied).
 //!
 //! **Protocol.** The node passes events in, one at a time. Within one iteration of the event loop, reads are evaluated
@@ -63,7 +63,6 @@ use transaction_tasks::TransactionTasks;
 use watches::Watches;
 use write_table::{Acknowledged, Writes};
 
-/// The key-value service of one replica.
 pub(crate) struct KeyValueService {
     id: GroupId,
     keyspace: Arc<Keyspace>,
@@ -89,7 +88,7 @@ pub(crate) struct Tick {
     pub(crate) replicas: usize,
 }
 
-/// How far a request had come when the service forgot it.
+/// How far a request had progressed when the service removed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Forgotten {
     /// It was not ordered.
@@ -233,7 +232,8 @@ impl KeyValueService {
         self.log.report_progress(&mut node.io, now, &before);
     }
 
-    /// Forgets a request, because its client is gone or the caller answers it. Returns how far the request had come.
+    /// Forgets a request, because its client is gone or the caller answers it. Returns how far the request had
+    /// progressed.
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
         let blocked_by = self
             .transactions

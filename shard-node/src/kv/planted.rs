@@ -1,4 +1,4 @@
-//! What planted bugs need of the key-value service.
+//! Functions of the key-value service that only planted bugs use.
 
 use super::KeyValueService;
 use crate::bugs::{Bug, as_if_applied};

@@ -42,7 +42,8 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Whether the mode offers the level that the read tries now. No mode loses the states of transactions.
+    /// Whether the mode offers the level that the read tries now. Transaction lookups and lists are always allowed,
+    /// because no mode loses transaction records.
     fn offers(&self, read: &Read) -> bool {
         is_legal(read.tried(), self.mode())
             || matches!(

@@ -9,8 +9,8 @@ use fulcrum_replication::Status;
 use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
 use std::sync::Arc;
 
-/// A backup is ready only if it heard from its primary within this many grace periods. With only one,
-/// readiness would flicker under load.
+/// A backup is ready only if it heard from its primary within this many grace periods. With a single period, readiness
+/// would flicker under load.
 const GRACES: u32 = 2;
 
 impl KeyValueService {
@@ -72,7 +72,7 @@ impl KeyValueService {
         &self.keyspace
     }
 
-    /// Takes over changed options of the keyspace.
+    /// Applies changed options of the keyspace.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.log.set_fsync(keyspace.options.fsync);
         let of_core = |keyspace: &Keyspace| (keyspace.options.min_in_sync as usize, keyspace.alteration.mode_change);

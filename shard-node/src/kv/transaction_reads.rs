@@ -116,7 +116,7 @@ impl KeyValueService {
         Ok(answer.map(Answer::Transaction))
     }
 
-    /// Whether a transaction that began then has exceeded the maximum transaction age.
+    /// Whether a transaction that began at `begun_at_ms` has exceeded the maximum transaction age.
     fn is_past(&self, begun_at_ms: u64) -> bool {
         let out_of_time = self.machine.out_of_time(begun_at_ms, self.machine.time());
         out_of_time == Some(ApplyRejection::OutcomeExpired)

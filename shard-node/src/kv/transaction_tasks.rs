@@ -12,7 +12,6 @@ use crate::node::NodeContext;
 use fulcrum_types::{Now, RequestError, TransactionId, Verdict};
 use std::collections::BTreeMap;
 
-/// The transaction tasks of a replica.
 #[derive(Default)]
 pub(super) struct TransactionTasks {
     /// Requests that wait for locks.

@@ -190,8 +190,8 @@ impl KeyValueService {
             .filter_map(|resolution| self.machine.promise_to(resolution.id));
         let bytes: u64 = promises.map(|promise| promise.bytes).sum();
         if all.len() > 1 && bytes > MAX_TRANSACTION_BYTES as u64 {
-            // Too large for one entry, but each resolution is valid. They are proposed in several entries, and the
-            // sender finds them resolved when it repeats the request.
+            // The request is too large for one entry, but each resolution is valid. The resolutions are proposed in
+            // several entries, and the sender finds them resolved when it repeats the request.
             self.propose_resolutions(node, all.to_vec());
             return Err(RequestError::Overloaded);
         }

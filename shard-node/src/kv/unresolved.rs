@@ -23,7 +23,7 @@ const AT_ONCE: usize = 256;
 
 struct UnresolvedCommit {
     since: Mono,
-    /// When the primary sends it next.
+    /// When the primary sends the commit next.
     next: Mono,
     /// The participants that have not answered.
     remaining: BTreeSet<Participant>,
@@ -77,7 +77,7 @@ impl UnresolvedCommits {
 }
 
 impl KeyValueService {
-    /// Starts to follow a commit that was recorded here and has other participants.
+    /// Starts to track a commit that was recorded here and has other participants.
     pub(super) fn track_commit(&mut self, now: Mono, id: TransactionId) {
         if !self.log.is_primary() {
             return;
@@ -90,7 +90,7 @@ impl KeyValueService {
         self.transactions.unresolved.insert(id, now, remaining);
     }
 
-    /// Starts to follow all unresolved commits in the state, at a new primary.
+    /// Starts to track all unresolved commits in the state, at a new primary.
     pub(super) fn track_commits(&mut self, now: Mono) {
         self.transactions.unresolved.clear();
         let ids: Vec<TransactionId> = self.machine.unresolved().map(|(id, _)| id).collect();

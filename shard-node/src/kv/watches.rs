@@ -1,20 +1,20 @@
 //! Watches: a poll for changes waits here until there are some, or until its wait is over.
 //!
-//! **Promise.** A watch is a cursor over the group's log. The group keeps nothing of it between two polls, so a slow
-//! watcher costs nothing and any replica can serve the next poll. Watches see applied entries only. A poll fails if the
-//! log no longer holds the cursor's position, or if a failover lost it. No change is skipped silently.
+//! **Guarantees.** A watch is a cursor over the group's log. The group keeps no state for a watch between two polls, so
+//! a slow watcher costs nothing and any replica can serve the next poll. Watches see applied entries only. A poll fails
+//! if the log no longer holds the cursor's position, or if a failover lost it. No change is skipped silently.
 //!
-//! **Protocol.** A poll waits with the index through which the log contains no change for it. At the end of each
-//! iteration of the event loop, some of the polls that are behind the applied index continue to search, each through a
-//! bounded part of the log. A poll that finds a change or has waited long enough becomes a read at the level that it
-//! asked for. The read proves its staleness and rejects histories that contradict the session, like any other read. An
-//! empty response thus proves that nothing has changed.
+//! **Protocol.** Each waiting poll stores the index up to which it has searched the log without a match. At the end of
+//! each iteration of the event loop, some of the polls that are behind the applied index continue to search, each
+//! through a bounded part of the log. A poll that finds a change or has waited long enough becomes a read at the level
+//! that it asked for. The read proves its staleness and rejects histories that contradict the session, like any other
+//! read. An empty response thus proves that nothing has changed.
 //!
 //! **Transactions.** A watch sees the changes of a transaction over several groups with the entry that resolves it
 //! here, because that entry makes them visible.
 //!
 //! **Log retention.** A watched group keeps more log on disk than replication needs, for watches that are slow or come
-//! back. A group without watches keeps none.
+//! back. A group without watches keeps no extra log.
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const LOG_BYTES_PER_SEARCH: usize = 512 * 1024;
 /// How many entries one poll searches at a time.
 const ENTRIES_PER_SEARCH: usize = 2_048;
-/// Bytes that an entry or a change counts in addition to its own size.
+/// Overhead in bytes that is added to the size of each entry and change.
 const OVERHEAD_BYTES: usize = 64;
 
 /// A poll that has not found a change yet.
@@ -40,7 +40,7 @@ struct WatchPoll {
     read: Read,
     query: ChangesQuery,
     wait_until: Mono,
-    /// The log contains no change for it through this index.
+    /// The log contains no change for this poll through this index.
     examined: Index,
 }
 
@@ -184,7 +184,7 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let after = poll.query.after.unwrap_or_default();
         if !self.log.history().holds(after.position) || first_of(after) <= self.log.kept_after() {
-            // The read fails with the right error.
+            // The cursor's position was lost or compacted. Start the read anyway, because it reports the error.
             return self.read_changes(node, now, id, poll);
         }
         let first_only = ChangesQuery {
@@ -284,7 +284,7 @@ impl KeyValueService {
     }
 }
 
-/// The first entry to search. A cursor can point into an entry of which some changes were sent; that entry comes again.
+/// The first entry to search. If only some changes of the cursor's entry were sent, the search starts with that entry.
 fn first_of(after: Cursor) -> Index {
     match after.part {
         Some(_) => after.position.index.max(Index(1)),

@@ -8,7 +8,7 @@ use fulcrum_types::{Answer, Index, LogPosition, Mono, NodeId, RequestError};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The nodes that have a write durable, and until when a response may say so.
+/// The nodes on which a write is durable, and how long the acknowledgement is valid.
 #[derive(Clone)]
 pub(super) struct Acknowledged {
     pub(super) by: Arc<[NodeId]>,
@@ -42,7 +42,7 @@ pub(super) struct CompleteWrite {
 pub(super) struct Writes {
     /// Commands to propose at the end of this iteration of the event loop.
     pub(super) queue: Vec<Proposal>,
-    /// When each request arrived that was not ordered yet.
+    /// Arrival time of each request that is not ordered yet.
     pub(super) unordered: HashMap<RequestId, Mono, RandomState>,
     pub(super) ordered: BTreeMap<Index, OrderedWrite>,
     /// The index of each ordered write.

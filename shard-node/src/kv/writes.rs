@@ -3,7 +3,7 @@
 //! A write is answered when it is both applied and acknowledged. If this replica is deposed in between, the outcome is
 //! unknown. The client can look it up by its idempotency key.
 //!
-//! In `async`, the lease prevents that two primaries acknowledge writes at the same time. The lease can expire after
+//! In `async`, the lease prevents two primaries from acknowledging writes at the same time. The lease can expire after
 //! the core's acknowledgement. Such responses therefore wait for `Node::end_iteration`, which checks the lease with a
 //! later clock reading.
 
@@ -34,8 +34,8 @@ impl KeyValueService {
         self.writes.unordered.insert(id, arrived);
     }
 
-    /// Rejects a write that follows a position which this history lacks (rule 8). Only the primary can tell that it was
-    /// lost.
+    /// Rejects a write if its session has seen a position that this history lacks (rule 8). Only the primary can tell
+    /// that the position was lost.
     pub(super) fn check_seen(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         let Some(seen) = seen.filter(|seen| !self.log.history().holds(*seen)) else {
             return Ok(());
@@ -171,7 +171,7 @@ impl KeyValueService {
         }
     }
 
-    /// Answers a write if it is acknowledged and applied. Returns whether it is.
+    /// Answers a write if it is acknowledged and applied. Returns whether both conditions hold.
     fn answer_if_complete(&mut self, node: &mut NodeContext, now: Mono, index: Index) -> bool {
         let Some(complete) = self.writes.take_complete(index) else {
             return false;

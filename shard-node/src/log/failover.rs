@@ -14,7 +14,7 @@ pub(super) struct Failover {
     heard: Mono,
     /// When this replica first proposed itself in the present campaign.
     campaigned: Option<Mono>,
-    /// The last epoch for which it did.
+    /// The last epoch for which this replica proposed itself.
     proposed: Epoch,
     epoch: Epoch,
     won: Mono,

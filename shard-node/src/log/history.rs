@@ -48,7 +48,6 @@ impl History {
         *self = Self::new(starts, position, &[]);
     }
 
-    /// The last index.
     pub(crate) fn last(&self) -> Index {
         self.last
     }

@@ -13,7 +13,6 @@ pub(crate) struct NodeIo {
     pub(crate) store: Store,
     /// Outputs for the node's environment, in order.
     pub(crate) out: Vec<Output>,
-    /// Planted bugs.
     pub(crate) bugs: Bugs,
 }
 

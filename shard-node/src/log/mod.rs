@@ -50,7 +50,7 @@ pub(crate) enum LogEvent {
     /// Proposals through this index may be answered once they are applied.
     Acknowledged {
         through: Index,
-        /// The nodes that have them durable.
+        /// The nodes on which the entries are durable.
         by: Vec<NodeId>,
         /// From this moment on, the lease must be checked again before the response is sent.
         recheck_before: Option<Mono>,
@@ -63,7 +63,8 @@ pub(crate) enum LogEvent {
     Read { id: ReadId, answer: Answered },
     /// Entries from this index on were removed before they were applied.
     Truncated { from: Index },
-    /// Another state is current: open the state machine again. The log no longer has the entries that were not applied.
+    /// The state was replaced, so the service must open the state machine again. The log no longer has the entries that
+    /// were not applied.
     StateReplaced {
         /// The last entry in the installed snapshot. None: the state is empty, and read permits are invalid.
         snapshot: Option<LogPosition>,
@@ -190,7 +191,8 @@ impl ReplicatedLog {
         self.input(Input::ExpiryTick { due });
     }
 
-    /// Processes a message from another replica. Returns whether [`ReplicatedLog::refresh`] must follow in any case.
+    /// Processes a message from another replica. Returns true if the caller must call [`ReplicatedLog::refresh`] even
+    /// when the role is settled.
     pub(crate) fn receive(&mut self, now: Now, from: NodeId, message: Message) -> bool {
         let header = message.header;
         let is_from_primary = matches!(message.body, Body::Append { .. } | Body::TakeOver { .. });

@@ -20,7 +20,7 @@ pub(crate) struct CoreStatus {
     pub(crate) ready: bool,
     /// No member with the group's data is left. An operator must force a start.
     pub(crate) needs_forced_start: bool,
-    /// In `raft` and `paxos`: the voters that do not answer, if no majority does. Otherwise empty.
+    /// In `raft` and `paxos`: the silent voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
     in_sync: Vec<NodeId>,
 }
@@ -41,7 +41,7 @@ impl CoreStatus {
         }
     }
 
-    /// If no majority of the voters answers: how many do, and how many are a majority.
+    /// The number of voters that answer and the number needed for a majority. None if a majority answers.
     pub(crate) fn lost_majority(&self) -> Option<(u32, u32)> {
         let (voters, missing) = (self.in_sync.len(), self.missing_voters.len());
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
@@ -76,7 +76,8 @@ impl ReplicatedLog {
         status.role == Role::Primary && status.epoch == epoch && status.ready && status.lease_left.is_some()
     }
 
-    /// Whether only a new epoch or configuration can change the role. While this replica takes over, any step can.
+    /// Whether only a new epoch or configuration can change the role. During a takeover, any step of the core can
+    /// change it.
     pub(crate) fn is_settled(&self, io: &NodeIo) -> bool {
         let leads = self.is_primary() && self.last_status.ready;
         // In `raft` and `paxos`, a vote of a peer or a completed write can end an election.

@@ -87,7 +87,6 @@ impl NodeContext {
         self.map.as_ref().is_some_and(|map| map.is_drained(home))
     }
 
-    /// Answers a request.
     pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {
         self.requests.remove(id);
         self.io.out.push(Output::Reply { id, result });

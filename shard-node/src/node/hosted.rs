@@ -123,7 +123,7 @@ impl HostedReplica {
         }
     }
 
-    /// Takes over changed options of the keyspace.
+    /// Applies changed options of the keyspace.
     pub(super) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         match self {
             Self::Ordered(service) => service.set_keyspace(keyspace),

@@ -56,7 +56,7 @@ impl Node {
         map.replicas(group).contains(&self.context.settings.node)
     }
 
-    /// Starts a replica of a group. If there is one, updates its keyspace.
+    /// Starts a replica of a group. If the replica already exists, updates its keyspace.
     pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
         if let Some(replica) = self.replicas.get_mut(&id) {
             replica.set_keyspace(keyspace);

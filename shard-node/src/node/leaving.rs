@@ -4,7 +4,7 @@
 //! an older map first. A group that is missing in an old map may be placed here by now. A replica is therefore removed
 //! only in two cases: the map is newer than the configuration that the replica knows, or that configuration lists this
 //! node neither as a replica nor in sync. This is safe for three reasons:
-//! - Revisions of one store order maps and configurations.
+//! - Map and configuration versions are comparable, because both are revisions of the same store.
 //! - Placement adds a replica to the map and to the configuration in one transaction.
 //! - A replica leaves the in-sync set before it leaves the map.
 //!
@@ -12,9 +12,9 @@
 //! - In `async`, a former primary may be the only replica that knows which writes a failover lost. It stays until it has
 //!   asked the group's present primary and recorded the lost writes
 //!   (`shard-node/replication/src/ordered/certificate.rs`). It is in no in-sync set, so no read and no write waits for it.
-//! - In `raft` and `paxos`, a voter stays until it learns that it is no longer one. These groups change their voters
-//!   themselves, and the metadata store follows. The store can be behind, above all after a restore from a backup. If it
-//!   alone decided, a group could lose the majority of its voters.
+//! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
+//!   voters themselves, and the metadata store follows. The store can be behind, above all after a restore from a
+//!   backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
 //!
 //! Loss certificates stay on disk until the group itself is dropped.
 
@@ -37,7 +37,7 @@ pub(super) enum Belonging {
 }
 
 impl Node {
-    /// Where a group's replica belongs, by this map and by what the replica knows.
+    /// Where a group's replica belongs, according to this map and to what the replica knows.
     pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
         if self.is_placed(map, group) {
             return Belonging::Here;
@@ -56,7 +56,7 @@ impl Node {
         };
         let initial = keyspace.initial_mode();
         let must_report = configuration.may_have_lost(known.led, initial) && known.led > Epoch::ZERO;
-        // This replica may not know yet that its group has begun to vote.
+        // This replica may not know yet that its group has changed to `raft` or `paxos`.
         let is_voting = configuration.mode(initial).is_voting() || keyspace.target().mode.is_voting();
         let is_voter = is_voting && configuration.has_member(Member::new(me, known.data));
         match must_report || is_voter {
@@ -126,8 +126,8 @@ impl Node {
         }
     }
 
-    /// Begins to delete a group's data. Log and hard state go at once, the rest in steps. If the group is placed here
-    /// again before the rest is gone, its incomplete data must not count as the old replica's (rule 5).
+    /// Begins to delete a group's data. Log and hard state are deleted at once, the rest in steps. If the group is
+    /// placed here again before the rest is gone, its incomplete data must not count as the old replica's (rule 5).
     pub(super) fn leave(&mut self, group: GroupId) {
         self.leaving.insert(group);
         self.certified.insert(group);

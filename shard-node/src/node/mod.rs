@@ -1,7 +1,7 @@
 //! A shard-node without its environment. It hosts replicas of many groups and is driven by events. It has no clock,
 //! randomness, threads or network.
 //!
-//! **Promise.** No message or response leaves before the data that it depends on is as durable as the keyspace
+//! **Guarantees.** No message or response leaves before the data that it depends on is as durable as the keyspace
 //! requires.
 //!
 //! **Protocol.** The caller is an event loop. In each iteration it
@@ -17,7 +17,7 @@
 //! disk fails, the node answers all requests with errors, acknowledges nothing more and asks to be stopped
 //! ([`Output::Fatal`]).
 //!
-//! **Left out.** Slots do not move between groups yet.
+//! **Out of scope.** Slots do not move between groups yet.
 
 mod context;
 mod disk_version;

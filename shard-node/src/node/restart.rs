@@ -18,7 +18,6 @@ use fulcrum_common::keyspace::Keyspace;
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
 use std::sync::Arc;
 
-/// Opens replicas.
 pub(super) struct Opener<'a> {
     pub(super) cores: &'a Cores,
     pub(super) entropy: &'a mut (dyn FnMut() -> u64 + Send),

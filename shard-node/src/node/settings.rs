@@ -40,7 +40,7 @@ pub struct NodeSettings {
     /// How long a group waits after a failover before the next one. Doubles while failovers follow each other closely.
     /// Does not apply if the primary's node has lost its lease.
     pub failover_pause: Duration,
-    /// The upper limit of that pause.
+    /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
     /// When a replica that delays commits is removed from the in-sync set.
     pub slow_replicas: SlowLimits,

@@ -29,7 +29,7 @@ pub struct NodeStatus {
     pub stopped: BTreeMap<GroupId, String>,
     /// Number of requests that wait.
     pub waiting: usize,
-    /// How many of them are polls of watches.
+    /// Number of waiting requests that are polls of watches.
     pub watching: usize,
     /// Number of states that are pinned for backups, over all replicas.
     pub pinned: usize,
@@ -71,7 +71,7 @@ pub struct GroupStatus {
 pub struct TransactionsStatus {
     /// Transactions that are prepared here and have no known decision yet.
     pub in_doubt: usize,
-    /// How long this primary has known the oldest of them.
+    /// How long this primary has known the oldest transaction in doubt.
     pub oldest: Duration,
     /// Transactions that were committed here and that some participants may not have resolved.
     pub unresolved: usize,

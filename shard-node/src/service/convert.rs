@@ -31,8 +31,8 @@ impl Frame {
             .ok_or_else(unknown)
     }
 
-    /// Rejects a session that has seen a newer cluster map. By the older map, the request could reach a group that no
-    /// longer owns the key.
+    /// Rejects a session that has seen a newer cluster map. With this node's older map, the request could reach a group
+    /// that no longer owns the key.
     fn session(&self, token: Option<v1::SessionToken>) -> Result<Option<SessionToken>, RequestError> {
         let token: Option<SessionToken> = token.map(Into::into);
         match &token {

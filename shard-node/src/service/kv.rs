@@ -21,7 +21,6 @@ use futures::stream::BoxStream;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The `Kv` service.
 pub(crate) struct KvService {
     pub(crate) context: ServiceContext,
 }

@@ -24,7 +24,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The `Shard` service.
 pub(crate) struct ShardService {
     pub(crate) context: ServiceContext,
 }

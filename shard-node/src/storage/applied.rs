@@ -17,7 +17,7 @@ pub(crate) struct LastApplied {
 }
 
 impl LastApplied {
-    /// Reads it from a state. Returns zeros if no entry was applied.
+    /// Reads the record from a state. Returns zeros if no entry was applied.
     pub(super) fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
         let record = read_applied(reader, group, generation)?;
         Ok(record.map(|(last, _)| last).unwrap_or_default())

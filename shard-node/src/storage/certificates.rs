@@ -4,8 +4,8 @@
 //! its promotion. Replicas with the old history record their diverged entries before they truncate them.
 //!
 //! Next to the certificate, a node stores what it knows about the epoch itself. One record says that nothing was
-//! acknowledged in it. Another says which epochs up to it this node never led. [`fulcrum_types::LossReports`] explains
-//! their use.
+//! acknowledged in it. Another says which epochs this node never led, up to the certificate's epoch.
+//! [`fulcrum_types::LossReports`] explains their use.
 //!
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 

@@ -35,7 +35,7 @@ const FLUSH_POLL: Duration = Duration::from_millis(2);
 pub struct FjallOptions {
     /// Block cache of all spaces, in bytes.
     pub cache_bytes: u64,
-    /// Size of one memtable of the state, and of one of the log, in bytes. Those of the other spaces are smaller.
+    /// Size of each memtable of the state and the log, in bytes. The other spaces have smaller memtables.
     pub memtable_bytes: u64,
     /// Size limit of the journals, at least 64 MiB. The engine keeps a journal until its writes are in tables. The
     /// limit bounds disk use and the replay time at a start.

@@ -1,7 +1,7 @@
 //! One group's view of the node's store: its log, its hard state, and the current generation of its state.
 //!
-//! All methods only stage changes. The runner states with [`Store::require`] how durable the changes must be. It waits
-//! for the batch that this returns.
+//! All methods only stage changes. The runner states with [`Store::require`] how durable the changes must be. The
+//! runner then waits for the batch that the call returns.
 //!
 //! Applied state may be written late. Changes that depend on it, such as compaction, call [`Store::anchor`] to have it
 //! written with them. The applied index is written at once ([`GroupStore::note_applied`]). It shows a restarted replica
@@ -145,7 +145,8 @@ impl GroupStore {
     /// Deletes a group's log, state and hard state, even if they are damaged. Its loss certificates stay. Returns the
     /// group as on an empty disk.
     pub fn reset(store: &mut Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        // The record of the current generation may be damaged. Generations that have records are known by their keys.
+        // The record of the current generation may be damaged. The keys of the state still show which generations are
+        // in use.
         let current = read_generation(store, group).unwrap_or_default();
         let fresh = newest_generation(store, group)?.unwrap_or_default().max(current).next();
         let (start, end) = group_range(group);

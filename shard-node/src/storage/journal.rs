@@ -5,8 +5,9 @@
 //! its middle, the open even fails. After this check, only whole batches are left, so neither happens.
 //!
 //! **Protocol.** Every batch carries a [`Mark`] with its own number and the number of the last batch known to be
-//! synced. After each sync, the [`Watermark`] file repeats the latter number. That file is not synced itself. It is
-//! exact after a crash of the process. After a crash of the machine it can be too low, but never too high.
+//! synced. After each sync, the [`Watermark`] file also stores the number of the last synced batch. That file is not
+//! synced itself. It is exact after a crash of the process. After a crash of the machine it can be too low, but never
+//! too high.
 //!
 //! At each open, all batches are read and checked. L is the number of the last whole batch before any damage. S is the
 //! highest synced number in the watermark or in a mark after the damage.

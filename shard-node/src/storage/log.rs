@@ -27,7 +27,6 @@ pub(super) struct Log {
     group: GroupId,
     /// First index of each run, in order.
     runs: VecDeque<Index>,
-    /// The last index of the log.
     last: Index,
 }
 
@@ -128,7 +127,6 @@ impl Log {
         gone
     }
 
-    /// Reads one entry.
     pub(super) fn entry(&self, store: &Store, index: Index) -> Result<Entry, StorageError> {
         let run = self.run(store, self.run_of(index)?)?;
         let entry = run.into_iter().find(|entry| entry.position.index == index);

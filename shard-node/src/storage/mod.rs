@@ -34,7 +34,7 @@
 //! **Backends.** [`FjallBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
 //! where the caller triggers crashes, stalls and corruption.
 //!
-//! **Not here.** `state_machine` defines what commands mean. The replication core decides when a write may be
+//! **Out of scope.** `state_machine` defines what commands mean. The replication core decides when a write may be
 //! acknowledged.
 
 mod annotations;

@@ -1,15 +1,16 @@
 //! Frees the disk space of deleted records, on its own thread.
 //!
-//! Deleting a record only adds a tombstone. The engine frees the space when it next merges the tables that hold both.
-//! In a node with few writes, that may never happen. Removing a keyspace therefore takes three steps:
+//! Deleting a record only adds a tombstone. The engine frees the space when it next merges the tables that hold the
+//! record and its tombstone. In a node with few writes, that may never happen. Removing a keyspace therefore takes
+//! three steps:
 //!
 //! 1. **Discard.** Once the group's new, empty state is durable, all tables that hold only its old state are dropped.
 //!    These are most of a large group, and dropping them costs almost nothing.
 //! 2. **Delete.** The node deletes the remaining records one by one. It must wait for step 1: a dropped table can hold
 //!    the tombstone of a record in another table, and that record would reappear.
 //! 3. **Compact.** Some time after a group's last record was deleted, the tables of state and log are merged, unless
-//!    they are too large for a quick merge. Large ones keep at most two tables (64 MB each) with dead records per group
-//!    until their next regular merge.
+//!    they are too large for a quick merge. Spaces that are too large keep at most two tables (64 MB each) with dead
+//!    records per group until their next regular merge.
 //!
 //! A table file is deleted once no snapshot and no older version of the engine's table list refers to it. The engine
 //! drops older versions when it flushes a memtable. Compaction therefore ends with flushes.

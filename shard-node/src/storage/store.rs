@@ -144,8 +144,8 @@ impl Store {
         for group in std::mem::take(&mut self.anchored) {
             batch.take_state(&mut self.open, group);
         }
-        // Take as many groups as necessary. State above the limit counts as waiting for the disk, but no later batch
-        // might come to write it.
+        // Take the state of further groups until the rest is below the limit. State above the limit counts as waiting
+        // for the disk, and there may be no later batch to write it.
         while self.is_overfull()
             && let Some(group) = self.open.largest_state()
         {

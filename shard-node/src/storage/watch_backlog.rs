@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 /// Approximate distance between two marks, in bytes.
 const MARK_BYTES: u64 = 64 * 1024;
-/// Entries that one compaction may drop in addition to the number that it compacts.
+/// How many extra entries a compaction may drop, beyond the number of entries that it compacts.
 const MORE_AT_A_TIME: u64 = 4_096;
 
 /// The log before its base.

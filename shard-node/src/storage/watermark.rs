@@ -11,7 +11,6 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 
 const NAME: &str = "synced";
 
-/// The open file.
 pub(super) struct Watermark {
     file: File,
     tag: u64,

@@ -50,7 +50,8 @@ impl PeerIncarnations {
 }
 
 impl PeerService {
-    /// Checks the introduction of a peer. Returns its node id and boot id if it means this node of this cluster.
+    /// Checks the introduction of a peer. Returns its node id and boot id if the introduction is addressed to this node
+    /// and cluster.
     fn introduced(&self, hello: Option<Hello>) -> Result<(NodeId, BootId), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the first batch of a link must contain `hello`"))?;
         let me = &self.local;

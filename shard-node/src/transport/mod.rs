@@ -9,7 +9,7 @@
 //! to another node therefore does no harm. Keep-alive pings detect a peer that disappears. The sender then reconnects
 //! to the address in its current cluster map, with increasing delays.
 //!
-//! Before that, `fulcrum_common::tls` checks the sender's certificate.
+//! Before the introduction, `fulcrum_common::tls` checks the sender's certificate.
 
 mod accept;
 mod link;

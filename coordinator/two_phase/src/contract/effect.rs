@@ -29,7 +29,7 @@ pub enum Effect {
         /// operation names.
         request: Option<RequestId>,
     },
-    /// Answers a client. There is exactly one for each request that was not cancelled.
+    /// Answers a client. The core emits exactly one reply for each request that was not cancelled.
     Reply {
         /// The request.
         request: RequestId,
@@ -44,7 +44,7 @@ pub enum Effect {
 /// A response to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The transaction is committed. Without writes, all reads are from one moment.
+    /// The transaction is committed. For a read-only transaction, this means that all reads are from one moment.
     Committed {
         /// Every group with the version of its writes. Empty without writes.
         parts: Vec<CommittedPart>,
@@ -115,7 +115,7 @@ pub enum Ended {
     Aborted(AbortCause),
     /// The client received `UNKNOWN`.
     Unknown,
-    /// The client received another error than an abort.
+    /// The client received an error other than an abort.
     Refused,
     /// The client stopped waiting.
     Cancelled,

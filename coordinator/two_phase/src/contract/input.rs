@@ -51,8 +51,8 @@ pub enum Input {
         /// When the client stops waiting.
         deadline: Mono,
     },
-    /// A call has ended. There is exactly one for each [`Effect::Call`](super::Effect), even if the deadline passes or
-    /// the group is unreachable.
+    /// A call has ended. This input arrives exactly once for each [`Effect::Call`](super::Effect), even if the deadline
+    /// passes or the group is unreachable.
     Answered {
         /// The call.
         call: CallId,
@@ -60,8 +60,8 @@ pub enum Input {
         /// followed.
         result: Result<Answered, RequestError>,
     },
-    /// The client stopped waiting, so no reply is needed. The core aborts its transaction if it has not asked for the
-    /// commit yet.
+    /// The client stopped waiting, so no reply is needed. The core aborts the transaction unless it has already asked
+    /// the home group to commit.
     Cancelled {
         /// The request.
         request: RequestId,

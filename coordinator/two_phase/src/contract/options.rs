@@ -16,7 +16,8 @@ pub struct Options {
     pub pause: Duration,
     /// How long the coordinator keeps a transaction after its client was answered. The home group then finishes it.
     pub linger: Duration,
-    /// Number of resolved transactions that triggers a `Forget` to their home group. Fewer wait for the next tick.
+    /// Number of resolved transactions that triggers a `Forget` to their home group. A smaller batch waits for the next
+    /// tick.
     pub forget_batch: usize,
     /// Maximum number of requests and of transactions in flight. Further ones fail as overloaded.
     pub open_max: usize,

@@ -52,7 +52,7 @@ pub struct Simulation {
     rng: Rng,
     pub world: World,
     names: Vec<char>,
-    /// Probability in percent that a group without a primary has one again after 25 ms.
+    /// Probability in percent that a group without a primary regains a primary in a step of 25 ms.
     recovery: u64,
     /// The groups that store each counter.
     counters: Vec<Vec<u64>>,
@@ -356,7 +356,7 @@ impl Simulation {
             return;
         };
         let settle = self.rng.chance(50).then_some(AbortCause::Client);
-        // Sometimes the client takes another participant for the home group.
+        // Sometimes the client mistakes another participant for the home group.
         let astray = self.rng.index(plan.parts.len());
         let astray = plan.parts.get(astray).filter(|_| self.rng.chance(30));
         let home = astray.map_or(plan.home, |planned| planned.participant);

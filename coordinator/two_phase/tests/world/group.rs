@@ -1,5 +1,5 @@
-//! A simulated shard group: the commands of `docs/transactions.md` on a map, without replication.
-//! A real group waits for a lock. This one answers `LOCKED` at once.
+//! A simulated shard group: the commands of `docs/transactions.md` on a map, without replication. A real group waits
+//! for a lock. The simulated group answers `LOCKED` at once.
 
 use bytes::Bytes;
 use fulcrum_types::{

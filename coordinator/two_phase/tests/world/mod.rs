@@ -60,7 +60,7 @@ pub struct World {
     pub silent: bool,
     /// The responses to clients.
     pub reported: Vec<(RequestId, Result<Reply, RequestError>)>,
-    /// If set, a coordinator crashes before this effect, counted from now.
+    /// If set, counts down the effects until a coordinator crashes.
     pub effects_left: Option<u64>,
     /// Number of coordinator crashes just before each kind of effect.
     pub crashes: BTreeMap<&'static str, u64>,

@@ -36,8 +36,9 @@ pub struct Divergence {
     /// Highest index that the old primary may have acknowledged. If that is in doubt, the entries count as
     /// acknowledged.
     pub acknowledged_through: Index,
-    /// Whether the former primary of `old_epoch` made this record from a complete log. No other acknowledged entry of
-    /// that epoch is then lost. Records of other replicas can lack entries that those replicas never had.
+    /// Whether the former primary of `old_epoch` made this record from a complete log. If so, the record covers every
+    /// acknowledged entry that the epoch lost. Records of other replicas can lack entries that those replicas never
+    /// had.
     pub complete: bool,
 }
 
@@ -162,7 +163,7 @@ pub enum ReadError {
     Fenced,
     /// The replica cannot prove the requested staleness bound. Contains the bound that it can prove, if any.
     TooStale(Option<std::time::Duration>),
-    /// The replica has not committed the session's position yet. The primary has.
+    /// The replica has not committed the session's position yet. The primary has committed it.
     Behind,
     /// The history of this replica does not contain what the session has seen (rule 8).
     HistoryLost,
@@ -283,8 +284,8 @@ pub enum Effect {
     },
     /// Read the configuration from the metadata store. The runner answers with [`super::Input::Configuration`].
     ReadConfiguration,
-    /// Ask the metadata store whether a node has a lease. The runner answers with [`super::Input::LeaseGone`] if it has
-    /// none, and otherwise not at all.
+    /// Ask the metadata store whether a node has a lease. The runner answers with [`super::Input::LeaseGone`] if the
+    /// node has no lease. Otherwise the runner does not answer.
     ReadLease {
         /// The node.
         node: NodeId,

@@ -82,7 +82,7 @@ pub enum ReadWanted {
     /// The read is at most this stale.
     Bounded(Duration),
     /// The read sees at least this position, in a history that contains it. Without a position, the read is as strict
-    /// as [`ReadWanted::Linearizable`], because the client may have written something that it cannot name.
+    /// as [`ReadWanted::Linearizable`], because the client may have written something without learning its position.
     Session(Option<LogPosition>),
     /// Any state that the replica has applied.
     Eventual,

@@ -3,8 +3,8 @@
 use fulcrum_types::{GroupId, Mode, ModeChange, NodeId};
 use std::time::Duration;
 
-/// Limits for slow disks. A replica's delay is the time that it needs to persist an entry, minus the time that the
-/// fastest replicas need that suffice for a commit.
+/// Limits for slow disks. A replica's delay is how much longer it takes to persist an entry than the fastest quorum
+/// does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowLimits {
     /// A replica is slow if its delay exceeds this.
@@ -65,13 +65,13 @@ pub struct Options {
     /// If the in-sync set shrinks below `min_in_sync`, writes in flight wait this long for it to grow again. Then they
     /// are answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
     pub acknowledge_within: Duration,
-    /// Interval between retries of configuration changes, metadata reads and probes of peers. Candidates also campaign
-    /// this long after each other, in order of their rank.
+    /// Interval between retries of configuration changes, metadata reads and probes of peers. It is also the delay
+    /// between the campaigns of candidates with consecutive ranks.
     pub retry_after: Duration,
     /// Minimum time between two failovers of the group. A failover that comes within twice the current pause doubles
-    /// it. A replica need not wait if the primary's node has no lease at the metadata store.
+    /// the pause. A replica need not wait if the primary's node has no lease at the metadata store.
     pub failover_pause: Duration,
-    /// Maximum of that pause.
+    /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
     /// Maximum size of the entries in one message, in bytes. A larger single entry is sent alone.
     pub append_bytes: usize,
@@ -86,7 +86,8 @@ pub struct Options {
     /// Maximum difference between the wall clocks of two nodes. A node that differs by more from most of its peers lets
     /// other replicas campaign first (rule 11).
     pub wall_skew_max: Duration,
-    /// Maximum number of proposals that may wait in the core, and of reads. Further ones are rejected as overload.
+    /// Maximum number of proposals that may wait in the core. The same limit applies to reads. Further requests are
+    /// rejected as overload.
     pub waiting_max: usize,
 }
 

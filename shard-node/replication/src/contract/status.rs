@@ -21,7 +21,8 @@ pub struct HardState {
     /// The last epoch that this replica led. After a restart, it cannot lead that epoch again (rule 3). 0: none, or
     /// nothing is left to report about it.
     pub led: Epoch,
-    /// The newest epoch that began by a forced start, or that this replica is to begin by one (rule 5). 0: none.
+    /// The newest epoch that began by a forced start, including a forced start that this replica has yet to complete
+    /// (rule 5). 0: none.
     ///
     /// The replica that begins the epoch opens a loss certificate, even after a crash. Returning replicas record which
     /// of their entries the new history lacks.

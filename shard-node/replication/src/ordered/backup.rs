@@ -29,11 +29,11 @@ pub(super) struct Backup {
     /// End of the waiting time after a start. This incarnation does not know the promises of earlier ones, so it waits
     /// one full `grace` (rule 1). A hand-over does not shorten this time.
     pub(super) start_grace_until: Mono,
-    /// End of the election timeout. Before that, this replica gives the primary time to send a heartbeat, although it
-    /// has promised nothing.
+    /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
+    /// campaigning.
     pub(super) election_timeout_until: Mono,
-    /// Reading of the primary's clock when it had no lease. It then released the promises for all heartbeats up to that
-    /// moment.
+    /// The primary has released the promises for all heartbeats up to this reading of its clock. It had no lease at
+    /// that moment.
     pub(super) released: Option<Mono>,
     pub(super) staleness: Staleness,
     pub(super) incoming: Option<Incoming>,
@@ -109,8 +109,8 @@ impl Backup {
     /// Ends the promise, because the primary had no lease when its clock showed `at`. The primary no longer counts
     /// acknowledgements of heartbeats up to then.
     ///
-    /// This also ends promises to primaries of earlier epochs. Their leases are over: this primary was a member of
-    /// their in-sync sets and took over only after its own promise to them had expired or was released.
+    /// This also ends promises to primaries of earlier epochs. Their leases have ended, because the current primary was
+    /// in their in-sync sets. It took over only after its own promise to them had expired or been released.
     pub(super) fn release_promises(&mut self, now: Mono, at: Mono) {
         self.released = Some(at);
         if self.promise_until > now {
@@ -166,8 +166,8 @@ impl OrderedReplica {
             self.hard.forced = heartbeat.forced;
             self.persist_hard_state(effects);
         }
-        // Remember this even if the entries do not fit. If this replica becomes primary, it then knows how many entries
-        // it lacks.
+        // Record the primary's commit index even if the entries do not fit. If this replica becomes primary, it then
+        // knows how many entries it lacks.
         self.backup.leader_commit = self.backup.leader_commit.max(commit);
         if self.lacks_acknowledged(header, previous, commit, heartbeat) {
             self.give_up_data_id(effects);
@@ -207,7 +207,8 @@ impl OrderedReplica {
         true
     }
 
-    /// Sets the group's replicated time. A delayed heartbeat would set it back, so only the newest one counts.
+    /// Sets the group's replicated time. A delayed heartbeat would move the time backwards, so only the newest
+    /// heartbeat counts.
     fn note_time(&mut self, now: Mono, heartbeat: HeartbeatClocks) {
         if let Some(time) = heartbeat
             .time

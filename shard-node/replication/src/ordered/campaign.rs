@@ -1,6 +1,5 @@
-//! What a replica does while it does not lead, in every mode. It reports the extent of its log to others without a
-//! primary, starts to lead an epoch that it has won, takes over in a planned hand-over, and starts the group if an
-//! operator forces it to.
+//! What a replica does while it does not lead, in every mode. The replica reports the extent of its log to peers that
+//! have no primary. It starts to lead after an election, a planned hand-over or a forced start.
 //!
 //! How a replica wins an epoch depends on the mode: by compare-and-swap (`in_sync::election`) or by votes
 //! (`voting::election`).
@@ -26,9 +25,9 @@ pub(super) struct Campaign {
     pub(super) forced: bool,
     pub(super) probing: Option<Probing>,
     pub(super) deferrals: u32,
-    /// If too few peers with working disks answered, the peers that did.
+    /// The peers with working disks that answered the probe. Set only if too few of them answered.
     pub(super) reached: Option<BTreeSet<NodeId>>,
-    /// A peer with a shorter log has asked, so this replica campaigns without waiting for its rank.
+    /// A peer with a shorter log has sent a probe, so this replica campaigns without waiting for its rank.
     pub(super) triggered_by_peer: bool,
     /// Data id and log extent that other nodes have reported since the last heartbeat of a primary, and when.
     pub(super) seen: BTreeMap<NodeId, (DataId, LogExtent, Mono)>,
@@ -39,7 +38,7 @@ pub(super) struct Campaign {
 #[derive(Clone, Debug)]
 pub(super) struct Probing {
     pub(super) since: Mono,
-    /// When to ask the peers again that have not answered.
+    /// When to repeat the probe to peers that have not answered.
     pub(super) next_ask: Mono,
     /// The newest epoch of the peers that have answered.
     pub(super) newest_epoch: Epoch,
@@ -109,8 +108,8 @@ impl OrderedReplica {
     }
 
     /// Whether this replica must not lead the epoch that it has won. This incarnation did not see the compare-and-swap
-    /// succeed, and the disk may be an older copy. An earlier incarnation may therefore have led the epoch, and a new
-    /// one is needed (rule 3).
+    /// succeed, and the disk may be an older copy. An earlier incarnation may therefore have led the epoch, so the
+    /// replica needs a new epoch (rule 3).
     pub(super) fn is_doubtful_win(&self) -> bool {
         !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch && !planted!(self, ReuseEpoch)
     }
@@ -131,7 +130,7 @@ impl OrderedReplica {
     // ---- reports of logs and data ids between replicas without a primary ----
 
     /// Reports the log and the data id of this replica to its peers while there is no primary. The peers then notice if
-    /// the group has lost all its data, or if the configured primary has lost its own and cannot lead again. That
+    /// the group has lost all its data, or if the configured primary has lost its own data and cannot lead again. That
     /// primary sends its report without waiting.
     fn search(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let silent = now.mono >= self.backup.election_timeout_until + self.options.grace;
@@ -270,7 +269,8 @@ impl OrderedReplica {
     /// Prepares a forced start. The replica campaigns once this is durable.
     pub(super) fn on_force(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
-        // In `sync` and `async`, a member needs no force. In the other modes, it may have lost the majority.
+        // In `sync` and `async`, a member can campaign without a forced start. In `raft` and `paxos`, even a voter
+        // needs a forced start if the majority is lost.
         let (settled, needless) = match self.is_voting() {
             true => (true, false),
             false => (c.epoch == self.hard.epoch, self.is_member()),

@@ -12,8 +12,8 @@
 //! - The winner records that it never led the epoch, as soon as a newer one begins ([`LogChange::EmptyEpoch`]).
 //! - A winner that never learned of its election records which epochs it missed ([`LogChange::EpochNeverLed`]). The
 //!   next certificate names the winner.
-//! - The next primary records it if it was a member and never acknowledged a heartbeat of the epoch. Without its
-//!   promise, there was no lease.
+//! - The next primary records the epoch as empty if it was a member in that epoch and acknowledged no heartbeat. The
+//!   epoch's primary could not get a lease without that member's promise.
 //!
 //! # Entries below the commit index
 //! If committed entries are lost, the state of the replica contains them as well. The replica then deletes its state
@@ -21,7 +21,7 @@
 //!
 //! A member of the in-sync set never deletes its state. A compare-and-swap that promotes this member can still succeed,
 //! even one from an earlier incarnation, and the new primary would have no data. Instead, the member does not answer.
-//! The primary removes it because of its silence, and then it deletes its state.
+//! The primary then removes the silent member from the set. Only after that does the replica delete its state.
 //!
 //! # Replaced replicas
 //! A replica that was removed from the group while it was down is not a peer of any primary. It probes the other
@@ -43,7 +43,7 @@ fn next_data_id(data: DataId, boot: BootId, epoch: Epoch) -> DataId {
 }
 
 impl OrderedReplica {
-    /// Whether the group is in `async`, or has been since the end of `epoch`.
+    /// Whether the group is in `async`, or was in `async` at any time since the end of `epoch`.
     fn may_have_lost(&self, epoch: Epoch) -> bool {
         self.hard.configuration.may_have_lost(epoch, self.options.mode)
     }
@@ -131,9 +131,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the ending epoch is empty if its primary never had a lease. This replica knows that if it was a
-    /// member from the beginning of the epoch and acknowledged no heartbeat. It must have been running since then,
-    /// because it does not know the promises of earlier incarnations.
+    /// Records that the ending epoch is empty if its primary never had a lease. This replica can be sure of this only
+    /// if it was a member from the beginning of the epoch and acknowledged no heartbeat. It must have been running
+    /// since then, because it does not know the promises of earlier incarnations.
     pub(super) fn note_leaseless(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let ending = &self.hard.configuration;
         let ours = next.primary == Some(self.me.node) && next.epoch == ending.epoch.next();
@@ -269,11 +269,11 @@ impl OrderedReplica {
         self.envelope(now).send(to, body, effects);
     }
 
-    /// Records what the surviving history lacks of the epoch that this replica led. Called after the replica was
-    /// removed from the group. It keeps its data until its node deletes it.
+    /// Records the entries of this replica's last epoch as primary that the surviving history lacks. Called after the
+    /// replica was removed from the group. It keeps its data until its node deletes it.
     ///
-    /// The sender has committed everything that it inherited. Entries of earlier epochs that are missing there are
-    /// therefore lost.
+    /// The sender has committed everything that it inherited. Entries of earlier epochs that are missing from its
+    /// history are therefore lost.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug)]
 pub struct OrderedReplica {
     pub(super) options: Options,
-    /// This node and the id of its data. Only if `in_sync` lists both can this replica campaign (rule 5).
+    /// This node and the id of its data. This replica can campaign only if `in_sync` lists both (rule 5).
     pub(super) me: Member,
     pub(super) boot: BootId,
     /// The newest hard state. It is durable, or a write of it is in flight.
@@ -41,8 +41,8 @@ pub struct OrderedReplica {
     pub(super) marked: Epoch,
     /// The highest epoch that a compare-and-swap of this incarnation has won.
     pub(super) won: Epoch,
-    /// Whether a primary or an election has shown, in this incarnation, that the log holds all that this replica
-    /// acknowledged.
+    /// Whether the log is known to hold every entry that this replica acknowledged. After a restart, a primary or an
+    /// election must confirm this.
     pub(super) confirmed: bool,
     /// The last epoch that this incarnation led, and the highest index that it may have acknowledged there. Needed for
     /// loss certificates.
@@ -106,15 +106,16 @@ impl OrderedReplica {
         let recorded = known && found == restored.data;
         hard.data = restored.data;
         if !recorded {
-            // The last entries that it ordered may be missing. It can no longer report that nothing was lost.
+            // The last entries that this replica ordered may be missing, so it must not report that nothing was lost.
             hard.led = Epoch::ZERO;
         }
         let given_up = Member {
             node: options.node,
             data: hard.reverted_from,
         };
-        // Remember the old id even if the copy does not list it, because this replica may have joined the in-sync set
-        // later. If the copy lists an id that was given up earlier, keep that one.
+        // Remember the old data id even if the restored configuration does not list it: this replica may have joined
+        // the in-sync set after the disk was copied. If the configuration lists an id that the replica gave up earlier,
+        // keep the earlier id.
         if restored.reverted && !hard.configuration.has_member(given_up) {
             hard.reverted_from = found;
         }
@@ -255,7 +256,7 @@ impl OrderedReplica {
                 epoch_starts,
             } => self.on_history(from, committed, &epoch_starts, effects),
             Body::TakeOver { last, given_up_at } => self.on_take_over(now, from, last, given_up_at, effects),
-            // `receive_election` has processed it if this is a voting group.
+            // `receive_election` has already processed the request if this is a voting group.
             Body::RequestVote { .. } => {}
             Body::Vote { last } => self.on_vote(now, from, header, last, effects),
             Body::Fetch { last, epoch_starts } => self.on_fetch(now, from, last, &epoch_starts, effects),
@@ -289,7 +290,8 @@ impl OrderedReplica {
         self.health.disk = disk_healthy;
         if self.changes.expire(now.mono, self.options.retry_after * 10) {
             if self.is_voting() {
-                // A late success can do no harm, so nothing is left to settle (see `voting::record`).
+                // A compare-and-swap that succeeds late can do no harm, so nothing is left to settle (see
+                // `voting::record`).
                 self.changes.moved();
             }
             self.read_configuration(now, effects);
@@ -365,8 +367,8 @@ impl OrderedReplica {
         self.note_failover(now, &configuration);
         let ordered = self.hard.configuration.epoch.next()..=configuration.epoch;
         if ordered.contains(&self.hard.forced) && configuration.primary != Some(self.me.node) {
-            // Another replica won the epoch that this one was to begin by a forced start. If that start was forced as
-            // well, the next heartbeat reports it.
+            // Another replica won the epoch that this replica's forced start would have begun. If the winner's start
+            // was also forced, its next heartbeat says so.
             self.hard.forced = Epoch::ZERO;
         }
         self.changes.moved();

@@ -42,7 +42,7 @@ impl OrderedReplica {
         let (is_voting, silent_after) = (self.is_voting(), self.options.silent_after);
         let Some(primary) = &mut self.primary else { return };
         let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node);
-        // Silent members leave the in-sync set, but voters stay.
+        // Skip silent voters. Unlike silent members in `sync` and `async`, they stay in the configuration.
         let answers = |p: &PeerProgress| !is_voting || now.mono.since(p.heard) <= silent_after;
         let able = |p: &&PeerProgress| members.iter().any(|m| p.is(*m)) && named(p) && answers(p);
         let best = primary

@@ -52,8 +52,8 @@ fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the entries that a primary committed in its epoch are durable on all members, and that no peer holds
-/// more than the log.
+/// Checks that all members durably hold the entries that the primary committed in its epoch. Also checks that no peer
+/// is ahead of the primary's log.
 fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
     let Some(primary) = &core.primary else { return Ok(()) };
     let last = core.log.last().index;

@@ -185,7 +185,6 @@ impl Log {
         *self = Self::new(position, time, starts, Vec::new());
     }
 
-    /// Checks the invariants of the log.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.starts.windows(2).any(|w| w[0].0 >= w[1].0 || w[0].1 >= w[1].1) {
             return Err(format!(

@@ -20,15 +20,15 @@
 //!    entry to its disk and sends it to all replicas in parallel. A backup checks that its log contains the previous
 //!    entry, appends the new one and acknowledges it once it is durable. In `sync`, an entry is committed when all
 //!    members have it on disk. In `async`, the primary's disk is enough.
-//! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Only then can
-//!    entries that the backup lacks be committed (rule 2). The backup catches up as a learner, from the log or a
+//! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Commits wait for
+//!    the backup until that change has succeeded (rule 2). The backup catches up as a learner, from the log or a
 //!    snapshot. The primary adds it again once it holds all committed entries.
 //! 3. *The primary is silent.* Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises
 //!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
 //!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
 //!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule 3).
 //! 4. *The primary cannot get a lease.* It releases the promises, so that members that can reach each other can take
-//!    over. Before it continues alone, it gives them time for that.
+//!    over. The primary gives them time to do so before it continues alone.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
 //!    KIP-101). If an old primary's last entries conflict with the new primary's log, the old primary removes them. A
 //!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule 5).

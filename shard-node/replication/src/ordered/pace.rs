@@ -1,8 +1,8 @@
 //! Slow disks. A member that delays commits leaves the in-sync set until it is fast again.
 //!
-//! The primary measures how long each replica, including itself, takes to persist an entry. A replica's delay is the
-//! time that it takes beyond the fastest replicas that suffice for a commit. If all replicas are equally slow, the
-//! cause is load, and none of them has a delay.
+//! The primary measures how long each replica, including itself, takes to persist an entry. A replica's delay is how
+//! much longer it takes than the fastest quorum. If all replicas are equally slow, the cause is load, and none of them
+//! has a delay.
 
 use super::core::OrderedReplica;
 use crate::contract::{Effect, SlowLimits};
@@ -107,8 +107,8 @@ impl OrderedReplica {
             let peers = primary.peers.values_mut();
             peers.for_each(|p| p.pace.judge(now.mono, usual, &limits));
         }
-        // Each attempt stops writes until the successor leads. If the successor cannot, writes stop for more than one
-        // `grace`.
+        // Each hand-over stops writes until the successor leads. If the successor cannot take over, writes stop for
+        // more than one `grace`.
         let hand_over_after = limits.remove_after * (1 << primary.slow_hand_overs.min(MAX_DOUBLINGS));
         if !primary.pace.is_slow_for(now.mono, hand_over_after) || primary.hand_over.is_some() {
             return;
@@ -126,8 +126,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Time within which enough members for a commit persist an entry. That is more than half of the members, and at
-    /// least `min_in_sync`. If too few members were measured, returns the maximum, so that no replica counts as slow.
+    /// Time that the fastest quorum needs to persist an entry. A quorum is more than half of the members, and at least
+    /// `min_in_sync`. If too few members were measured, returns the maximum, so that no replica counts as slow.
     fn usual_pace(&self, now: Mono) -> Duration {
         let Some(primary) = &self.primary else {
             return Duration::MAX;

@@ -62,8 +62,8 @@ pub(super) struct Primary {
     pub(super) hand_over: Option<HandOver>,
     /// How fast the primary's own disk is.
     pub(super) pace: Pace,
-    /// Number of hand-overs that this primary began because its disk is slow. All that have ended have failed, because
-    /// this replica is still the primary.
+    /// Number of hand-overs that this primary began because its disk is slow. Every finished attempt failed, or else
+    /// this replica would no longer be the primary.
     pub(super) slow_hand_overs: u32,
     pub(super) last_transfer: u64,
     /// In `raft` and `paxos`: index of the no-op that follows the last change of the voters. The next change waits until
@@ -394,7 +394,8 @@ impl OrderedReplica {
     /// Whether heartbeats ask for promises. They do while the primary has a lease or can get one.
     ///
     /// A primary without a lease serves nothing, so members that can reach each other must be free to take over. The
-    /// primary first has `retry_after` to remove a silent member. It asks again once every counted member answers.
+    /// primary first has `retry_after` to remove a silent member. It asks for promises again once every counted member
+    /// answers.
     ///
     /// A member with a slow disk answers late. Another primary would have to wait for it as well. This primary
     /// therefore keeps the promises until it has had time to find and remove a slow member.

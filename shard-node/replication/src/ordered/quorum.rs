@@ -1,16 +1,15 @@
-//! How many replicas must have reached something before it counts. Commit, lease and confirming rounds all use
-//! [`OrderedReplica::reached`].
+//! Quorum rules of each replication mode. Commit, lease and confirming rounds all use [`OrderedReplica::reached`].
 
 use super::core::OrderedReplica;
 use super::progress::PeerProgress;
 use fulcrum_types::Member;
 
 impl OrderedReplica {
-    /// The highest value that enough replicas have reached. `own` is the value of this replica, `of` returns that of a
-    /// peer, and `nothing` is the value of an unknown peer.
+    /// The highest value that a quorum has reached. `own` is the value of this replica, `of` returns that of a peer,
+    /// and `nothing` is the value of an unknown peer.
     ///
-    /// In `sync` and `async`, these are all members of the in-sync set, and of the sets that proposed changes may still
-    /// put in its place (rule 2). In `raft` and `paxos`, they are a majority of the voters.
+    /// In `sync` and `async`, the quorum is all members of the current in-sync set and of every unsettled proposal
+    /// (rule 2). In `raft` and `paxos`, it is a majority of the voters.
     pub(super) fn reached<T: Ord + Copy>(&self, own: T, nothing: T, of: impl Fn(&PeerProgress) -> T) -> T {
         let Some(primary) = &self.primary else { return nothing };
         let of = |member: Member| match primary.peers.get(&member.node).filter(|p| p.is(member)) {
@@ -37,8 +36,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Calls `f` for every other member of the in-sync set, and of the sets that proposed changes may still put in its
-    /// place.
+    /// Calls `f` for every other member of the current in-sync set and of every unsettled proposal.
     fn each_counted(&self, mut f: impl FnMut(Member)) {
         let c = &self.hard.configuration;
         let proposed = self.changes.proposals();

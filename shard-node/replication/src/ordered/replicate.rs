@@ -7,8 +7,8 @@ use crate::contract::{Effect, Header};
 use fulcrum_types::{Index, LogPosition, Mono, NodeId, Now};
 
 impl OrderedReplica {
-    /// Whether the primary may send heartbeats. An unhealthy primary must not ask for promises, nor must one that has
-    /// given up its lease.
+    /// Whether the primary may send heartbeats. A primary must not ask for promises if it is unhealthy or has given up
+    /// its lease.
     fn may_send_heartbeats(&self, now: Mono) -> bool {
         let released = self
             .primary

@@ -4,16 +4,18 @@
 //! monotonic clock. Each heartbeat carries the current reading, and the backups continue from it by their own monotonic
 //! clocks. A failover therefore needs no wall clock.
 //!
-//! Wall clocks only correct the time. The *agreed time* is what the wall clocks of a majority of the replicas have
-//! reached. It takes this node's clock and those received within the last four `grace` periods into account.
+//! Wall clocks only correct the time. The *agreed time* is the latest time that the wall clocks of a majority of the
+//! replicas have reached. It takes this node's clock and those received within the last four `grace` periods into
+//! account.
 //!
 //! - *Start.* A primary that has received no reading in this incarnation starts at the agreed time, but not below the
-//!   last time in its log. Before that, it orders no commands, because their time to live would end too early. If it
-//!   receives no readings from a majority within four `grace` periods, it uses the lowest known wall clock. A time that
-//!   is too low is corrected as soon as a majority has sent readings. A time that is too high is corrected only slowly.
-//! - *Correction.* If the time is behind the agreed time, it jumps to it. In a group of one replica, no other clock
-//!   confirms the agreed time, so the time only runs 5 % faster ([`SLEW`]). If the time is ahead, it runs 5 % slower,
-//!   which exceeds the drift of any clock. It never goes back.
+//!   last time in its log. Until the time is set, the primary orders no commands, because their time to live would end
+//!   too early. If it receives no readings from a majority within four `grace` periods, it uses the lowest known wall
+//!   clock. A time that is too low is corrected as soon as a majority has sent readings. A time that is too high is
+//!   corrected only slowly.
+//! - *Correction.* If replicated time is behind, it jumps forward to the agreed time. In a group of one replica, no
+//!   other clock confirms the agreed time, so the time only runs 5 % faster ([`SLEW`]). If the time is ahead, it runs 5
+//!   % slower, which exceeds the drift of any clock. It never goes back.
 
 use super::core::OrderedReplica;
 use fulcrum_types::{Mono, Now, ReplicatedTime};

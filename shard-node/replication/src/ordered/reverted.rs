@@ -1,7 +1,8 @@
 //! Detects that a disk has reverted to an older copy of itself. Causes are restored volume snapshots, reverted virtual
 //! machines and lost synced writes.
 //!
-//! Such a replica holds less than it once acknowledged, but its disk does not show that. Other sources do:
+//! Such a replica holds less than it once acknowledged, but its disk does not show that. Three other sources reveal the
+//! loss:
 //!
 //! - A primary remembers what each backup has acknowledged in its epoch, and repeats it with every heartbeat.
 //! - In `sync`, every member of the in-sync set holds all committed entries. In `async`, the primary of an epoch holds

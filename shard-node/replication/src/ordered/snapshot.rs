@@ -20,7 +20,8 @@ use std::time::Duration;
 /// Maximum number of chunks that the runner has passed and the peer has not confirmed.
 const WINDOW: u64 = 2;
 
-/// Id of a transfer from a voter. An epoch has at most one. Transfers from the primary start at 1, so they replace it.
+/// Id of a transfer from a voter. An epoch has at most one such transfer. The primary's transfer ids start at 1, so its
+/// transfers replace the voter's transfer.
 pub(super) const FROM_VOTER: TransferId = TransferId(0);
 
 /// State of a transfer at the sender.

@@ -42,7 +42,7 @@ fn a_primary_that_may_lack_entries_does_not_report_that_nothing_was_lost() {
     let mut rig = Rig::new(Mode::Async, |_, restored| {
         restored.hard_state = Some(hard(configuration(2, 1, ME, &[1, 2, 3]), 14, 1));
         restored.log = entries(1..=14, 1);
-        // After an unclean stop, entries after 14 that it acknowledged are missing, so it has a new data id (rule 5).
+        // An unclean stop lost acknowledged entries after index 14, so the replica has a new data id (rule 5).
         restored.data = DataId(77);
     });
     rig.configure(configuration(3, 2, 2, &[2, 3]));

@@ -29,7 +29,7 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// What matters about a number of this type.
+    /// Reduces a number of this type to the part that affects behaviour.
     fn reduce(self, kind: &str, value: u64) -> u64 {
         match kind {
             "Mono" if value / CLOCK_BASE != self.clock / CLOCK_BASE => 0,

@@ -24,7 +24,7 @@ pub struct Node {
     disk: Disk,
     clock: u64,
     boots: u64,
-    /// Writes that are not durable yet. Only the slow disk has any between two actions.
+    /// Writes that are not durable yet. Between two actions, only the slow disk has such writes.
     writes: VecDeque<(WriteId, LogChange)>,
     through: WriteId,
     outbox: Vec<(WriteId, NodeId, Message)>,
@@ -91,8 +91,8 @@ pub struct Budget {
 pub enum Action {
     /// Delivers the message with this position in [`State::wire`].
     Deliver(usize),
-    /// All promises and timeouts of the replica end. A primary gives up its epoch. Another replica begins the epoch after
-    /// this one.
+    /// All promises and timeouts of the replica end. A primary gives up its epoch. Any other replica campaigns for the
+    /// epoch after the given epoch.
     Timeout(NodeId, Epoch),
     /// The primary repeats what its peers lack.
     Heartbeat(NodeId),
@@ -123,7 +123,7 @@ pub struct State {
 }
 
 impl State {
-    /// Takes over a world in which nothing is in flight.
+    /// Creates the initial state from a world in which nothing is in flight.
     pub fn new(world: &World, budget: Budget, slow: Option<NodeId>) -> Self {
         let node = |node: &super::world::node::Node| {
             let mut node = Node {

@@ -1,5 +1,5 @@
 //! Schedules for voting groups. Their guarantees depend on elections and on changes of the voters, so most faults here
-//! cause one, or strike while one is in progress.
+//! trigger or interrupt these operations.
 
 use super::Simulation;
 use fulcrum_replication::Input;
@@ -101,7 +101,7 @@ impl Simulation {
         }
     }
 
-    /// Completes some writes of a disk that has any.
+    /// Completes some of the pending writes of one disk.
     fn persist_pending(&mut self) {
         let nodes = self.world.nodes.values();
         let busy = nodes.filter(|n| !n.writes.is_empty() && !n.stalled && !n.slow);

@@ -1,4 +1,4 @@
-//! Storage of one replica. Each node has two: one as the runner sees it, and one as a crash would leave it.
+//! Storage of one replica. Each node has two copies: the runner's view, and the durable data that survives a crash.
 
 use fulcrum_replication::{HardState, LogChange, Restored};
 use fulcrum_types::{BootId, DataId, Entry, Index, LogPosition, ReplicatedTime};
@@ -71,7 +71,7 @@ impl Disk {
         }
     }
 
-    /// Makes the applied state durable, as far as the log is. The state machine writes to the same journal.
+    /// Makes the applied state durable, up to the end of the durable log. The state machine writes to the same journal.
     pub fn adopt_state(&mut self, volatile: &Disk) {
         if self.hard.as_ref().map(|h| h.data) != volatile.hard.as_ref().map(|h| h.data) {
             return;

@@ -34,7 +34,7 @@ pub(super) fn count(reader: &impl Reader, group: GroupId, generation: Generation
 pub struct Applied {
     /// Position of the entry. All zero before the first one.
     pub position: LogPosition,
-    /// Its replicated time.
+    /// Replicated time of the entry.
     pub time: ReplicatedTime,
     /// Size of the data. It is exact, because each write knows the record that it replaces. Expired values count until
     /// they are removed.
@@ -58,7 +58,6 @@ impl Applied {
         })
     }
 
-    /// Stages the record.
     pub(super) fn stage(self, store: &mut Store, group: GroupId, generation: Generation) {
         let mut record = BytesMut::with_capacity(40);
         put_position(&mut record, self.position);

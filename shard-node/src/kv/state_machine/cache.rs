@@ -1,7 +1,8 @@
 //! Cache of hot records, which saves lookups in the store.
 //!
-//! It has two generations. A record found in the old one moves to the young one. When the young one is full, it becomes
-//! the old one, and records not used in the meantime are dropped. The cache never changes a result.
+//! The cache has a young and an old generation. A hit in the old generation moves the record to the young generation.
+//! When the young generation is full, it replaces the old generation, whose records are dropped. The cache never
+//! changes a result.
 
 use super::value::{Content, ValueRecord};
 use bytes::Bytes;
@@ -83,7 +84,6 @@ impl Cache {
         }
     }
 
-    /// Removes a key.
     pub(super) fn forget(&mut self, key: &[u8]) {
         if let Some((key, replaced)) = self.young.remove_entry(key) {
             self.young_bytes -= size(&key, &replaced);

@@ -10,7 +10,7 @@
 //! `verdicts` read the pinned snapshot: [`page`] returns keys with their intents, `verdicts` the decisions of a home
 //! group. The reader combines them.
 //!
-//! **Not here.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
+//! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
 
 use super::transactions::Moment;
 use super::value::ValueRecord;

@@ -73,7 +73,7 @@ impl StateMachine {
             // The tombstone keeps the version of the value. A reader that saw the expired key as absent therefore sees
             // the same state after this.
             //
-            // If an entry writes a key twice, both writes have the same version. This can then be the expiry time of
+            // If an entry writes a key twice, both writes have the same version. `at_ms` can then be the expiry time of
             // the first write, which no longer applies.
             Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms => {}
             Content::Value { .. } => {

@@ -17,8 +17,8 @@
 //!
 //! `transactions` documents transactions, and `cut` the consistent cuts for backups.
 //!
-//! **Not here.** The replication core decides when a replica may serve a read. Limits on keys and values are checked
-//! before a command is proposed.
+//! **Out of scope.** The replication core decides when a replica may serve a read. Limits on keys and values are
+//! checked before a command is proposed.
 
 mod annotation;
 mod applied;
@@ -266,7 +266,6 @@ pub struct StateMachine {
     transactions: Table,
     /// The last backup cut.
     pause: Option<cut::Pause>,
-    /// Planted bugs.
     pub(in crate::kv) bugs: Bugs,
 }
 

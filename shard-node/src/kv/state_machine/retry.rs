@@ -1,8 +1,8 @@
 //! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
 //! twice.
 //!
-//! One test both drops an outcome and rejects its request: issue time + retention < replicated time. Both use the time
-//! in the log, so no clock error can apply a request twice.
+//! The same condition decides when an outcome is dropped and when its request is rejected: issue time + retention <
+//! replicated time. Both use the time in the log, so no clock error can apply a request twice.
 //!
 //! The requests of a client overlap. The table therefore keeps all outcomes above the client's low-water mark, and
 //! requests below the mark are rejected.

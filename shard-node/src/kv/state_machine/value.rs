@@ -9,12 +9,10 @@ const VALUE: u8 = 1;
 const EXPIRING: u8 = 2;
 const TOMBSTONE: u8 = 3;
 
-/// A key's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ValueRecord {
     /// Version of the last write.
     pub(super) version: Version,
-    /// The value or tombstone.
     pub(super) content: Content,
 }
 

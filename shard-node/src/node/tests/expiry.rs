@@ -49,7 +49,7 @@ fn brief_values(count: usize) -> Bench {
     bench
 }
 
-/// The times that the core is asked to carry in a period with a tick every 10 ms.
+/// Ticks every 10 ms during the period. Returns the due times of the expiry ticks that the core received.
 fn expiry_ticks(bench: &mut Bench, from_ms: u64, until_ms: u64) -> Vec<u64> {
     for ms in (from_ms..until_ms).step_by(10) {
         bench.handle(ms, Event::Tick { disk_healthy: true });

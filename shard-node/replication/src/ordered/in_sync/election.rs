@@ -20,11 +20,11 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, Node
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How many times a candidate lets other members campaign first. It does so if they have a longer log or a better
-/// clock, or if it reaches too few peers itself. After that it campaigns, because the others seem unable to.
+/// How many times a candidate lets other members campaign first. The candidate defers if they have a longer log or a
+/// better clock, or if it reaches too few peers. At this limit it campaigns anyway, because the others seem unable to
+/// take over.
 const MAX_DEFERRALS: u32 = 3;
 
-/// Reason for a campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CampaignReason {
     NewGroup,
@@ -133,7 +133,7 @@ impl OrderedReplica {
             return false;
         };
         let followers = probing.replies.iter().filter(|(_, reply)| reply.healthy);
-        // A restarted primary does not know its links yet, and it keeps all members in the in-sync set.
+        // A restarted primary does not know yet which peers it can reach, and it keeps all members in the in-sync set.
         let in_reach = restarted || 1 + followers.clone().count() >= self.enough_members();
         let all_answered = in_reach && rivals.iter().all(|n| probing.replies.contains_key(n));
         if !all_answered && now.mono.since(probing.since) < self.answer_timeout() {
@@ -148,7 +148,8 @@ impl OrderedReplica {
         self.backup.campaign.reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
         self.backup.campaign.probing = None;
         if defers {
-            // If a member holds more, wait for its answer for the full time again, because it may be restarting.
+            // If another member has a longer log, reset the count so that the next probe uses the full timeout. That
+            // member may be restarting.
             let deferrals = self.backup.campaign.deferrals.saturating_add(1);
             self.backup.campaign.deferrals = if may_lack { 0 } else { deferrals };
             self.backup.campaign.triggered_by_peer = false;
@@ -165,8 +166,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Whether a member of the in-sync set holds more than this replica, and nothing has confirmed this replica's log
-    /// since its start. The missing entries may have been acknowledged, so the replica must not campaign.
+    /// Whether a member of the in-sync set has a longer log than this replica, and nothing has confirmed this replica's
+    /// log since its start. The missing entries may have been acknowledged, so the replica must not campaign.
     fn may_lack_acknowledged(&self, probing: &Probing) -> bool {
         let own = advanced(self.log.last());
         let is_listed = |node: NodeId| {
@@ -260,7 +261,7 @@ impl OrderedReplica {
         self.compare_and_swap(now, proposal, effects);
     }
 
-    /// Whether the node stays in the in-sync set after the election. If too few members answered, those that did not
+    /// Whether the node stays in the in-sync set after the election. If too few members answered, the silent members
     /// are removed, because commits would wait for them. Otherwise they stay, because they may return soon.
     fn was_reached(&self, node: NodeId) -> bool {
         let reached = &self.backup.campaign.reached;

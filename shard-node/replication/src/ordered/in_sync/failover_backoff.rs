@@ -2,7 +2,7 @@
 //!
 //! A primary can be slow because it has just taken over or because the machine is overloaded. That must not cause the
 //! next failover at once. A replica that campaigns because the primary is silent therefore waits until a pause since
-//! the last failover has passed. A failover within twice the current pause doubles it.
+//! the last failover has passed. A failover within twice the current pause doubles the pause.
 //!
 //! The wait ends early if the primary cannot return, because its node has no lease at the metadata store or because it
 //! has lost its data. Safety does not depend on these pauses. It depends only on promises and compare-and-swap.
@@ -66,8 +66,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the configured primary no longer leads its epoch. It has restarted, because it asks other replicas
-    /// for their logs.
+    /// Records that the configured primary no longer leads its epoch. Its probe for the logs of other replicas shows
+    /// that it has restarted.
     pub(in crate::ordered) fn note_deposed(&mut self, from: NodeId, header: Header) {
         if header.epoch == self.hard.configuration.epoch {
             self.on_lease_gone(from);

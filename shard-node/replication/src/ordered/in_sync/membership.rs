@@ -1,7 +1,7 @@
 //! Changes of the in-sync set. Within an epoch, only the primary makes them, by compare-and-swap.
 //!
-//! The primary removes a member for any of these reasons. Only after the compare-and-swap has succeeded can entries be
-//! committed that the member lacks.
+//! The primary removes a member for any of these reasons. Commits keep waiting for the member until the
+//! compare-and-swap has succeeded.
 //!
 //! - It is silent or makes no progress.
 //! - It lags too far (`async`) or is slow (`sync`).
@@ -27,7 +27,7 @@ const MAX_DOUBLINGS: u32 = 4;
 struct Tolerance {
     /// How long the member may be silent or make no progress.
     silence: Duration,
-    /// Whether the member may be slow or about to stop, because writes need every member.
+    /// Whether writes need every member. If so, a member stays even if it is slow or about to stop.
     every_member: bool,
 }
 
@@ -73,12 +73,12 @@ impl OrderedReplica {
 
     /// How long members may be silent before the primary removes them, if only `left` members would remain.
     ///
-    /// Removed members cannot take over. If this primary is the one that clients cannot reach, the group would then be
-    /// unavailable until the fault ends. So the primary first gives the others time to take over:
+    /// Removed members cannot take over. If clients cannot reach this primary, the group would then be unavailable
+    /// until the fault ends. So the primary first gives the others time to take over:
     ///
     /// - If it can accept writes without them, it waits one additional `grace`.
-    /// - Otherwise, removing them would only restore reads, so it waits two. It waits longer if the others must still
-    ///   wait because of a recent failover.
+    /// - Otherwise, removing them would only restore reads, so the primary waits two additional `grace` periods. It
+    ///   waits longer if the others must still wait because of a recent failover.
     fn tolerance_when_short(&self, now: Mono, left: usize) -> Tolerance {
         let options = &self.options;
         let writes_stop = left < options.min_in_sync;
@@ -148,7 +148,7 @@ impl OrderedReplica {
         wanted
     }
 
-    /// The member as which the peer should be in the in-sync set. None if it should not be in the set.
+    /// The entry that the in-sync set should have for this peer. None if the peer should not be in the set.
     fn membership_of(&self, now: Mono, peer: &PeerProgress, tolerance: Tolerance) -> Option<Member> {
         let c = &self.hard.configuration;
         if !c.replicas.contains(&peer.node) {
@@ -188,8 +188,9 @@ impl OrderedReplica {
 
     pub(in crate::ordered) fn joins(&self, now: Mono, peer: &PeerProgress) -> bool {
         let Some(primary) = &self.primary else { return false };
-        // Except in `sync`, commits do not wait for each backup. A learner under load then never holds all committed
-        // entries, so it only needs a small lag, this epoch's no-op and the entries of mode rule 4.
+        // Commits wait for every backup only in `sync`. In the other modes, a learner under load never holds all
+        // committed entries, so it only needs a small lag, this epoch's no-op and the entries that mode rule 4
+        // protects.
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,
@@ -276,8 +277,8 @@ impl OrderedReplica {
     /// Highest index up to which the primary may compact its log. Members of the in-sync set need the later entries,
     /// and so do learners that receive a snapshot, within a limit.
     ///
-    /// If a learner still cannot catch up after a transfer, the limit for the next one doubles. One of them then
-    /// suffices, unless the learner is slower than the load.
+    /// If a learner still cannot catch up after a transfer, the limit for the next transfer doubles. The learner
+    /// eventually catches up, unless writes arrive faster than it can persist them.
     pub(in crate::ordered) fn needed_by_peers(&self, now: Mono) -> Index {
         let needed = self.held_by_all(now);
         let Some(primary) = &self.primary else { return needed };

@@ -36,8 +36,8 @@ pub(in crate::ordered) struct Election {
 }
 
 impl OrderedReplica {
-    /// Processes the messages of elections. They count in any epoch and do not begin one by themselves (voting rule 2).
-    /// Returns whether the message was one of them.
+    /// Processes the messages of elections. They are accepted in any epoch and do not start a new epoch by themselves
+    /// (voting rule 2). Returns whether the message was one of them.
     pub(in crate::ordered) fn receive_election(
         &mut self,
         now: Now,
@@ -78,7 +78,8 @@ impl OrderedReplica {
     pub(in crate::ordered) fn campaign_for_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
         if c.primary == Some(self.me.node) && c.epoch == self.hard.epoch && self.marked == c.epoch {
-            // It has won this epoch, and leads once that is durable. A late answer to a probe must not begin another one.
+            // This replica has won the epoch and leads once the win is durable. A late answer to a probe must not start
+            // another election.
             return;
         }
         let waits = now.mono < self.backup.election_timeout_until;
@@ -94,8 +95,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Asks the other voters whether they would vote for this replica. Returns the newest epoch that they know once a
-    /// majority would.
+    /// Asks the other voters whether they would vote for this replica. Once a majority agrees, returns the newest epoch
+    /// that the voters know.
     fn pre_vote(&mut self, now: Now, effects: &mut Vec<Effect>) -> Option<Epoch> {
         // A voter with a suspect wall clock lets the others campaign first.
         let suspect = self.wall_is_suspect(now);
@@ -254,7 +255,7 @@ impl OrderedReplica {
             self.backup.campaign.triggered_by_peer = true;
         }
         if !self.confirmed && now.mono >= self.backup.campaign.next_search {
-            // This postpones the next `search`, which would otherwise start the group.
+            // Try to start the group here. `search` normally does that, but `ask_for_extents` postpones it.
             self.start_after_reversion(now, effects);
             self.ask_for_extents(now, effects);
         }
@@ -320,7 +321,7 @@ impl OrderedReplica {
         now.mono.since(self.started.mono) < self.options.grace * CAUTIOUS_GRACES && self.is_in_doubt(candidate)
     }
 
-    /// Like [`Self::may_have_reverted`], but without a limit in time.
+    /// Like [`Self::may_have_reverted`], but without a time limit.
     fn is_in_doubt(&self, candidate: LogPosition) -> bool {
         if self.confirmed || planted!(self, TrustOldCopy) {
             return false;
@@ -332,11 +333,11 @@ impl OrderedReplica {
         })
     }
 
-    /// Begins a much newer epoch if this replica takes part in an election although its disk can be an older copy, and
-    /// the metadata store has not shown it the newest epoch either.
+    /// Skips far ahead in epochs before this replica takes part in an election. This applies only if its disk may be an
+    /// older copy and it has not learned the newest epoch from the metadata store.
     ///
-    /// It may have voted or acknowledged entries in epochs that it has forgotten. If an election began one of them again,
-    /// two different entries could have the same position, and no replica would notice.
+    /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election began one of
+    /// them again, two different entries could have the same position, and no replica would notice.
     fn skip_forgotten_epochs(&mut self, now: Now, candidate: LogPosition, effects: &mut Vec<Effect>) {
         if self.record.is_none() && self.is_in_doubt(candidate) {
             self.confirmed = true;

@@ -49,7 +49,7 @@ impl OrderedReplica {
         let envelope = self.envelope(now);
         match &mut self.backup.supplied {
             Some((_, outgoing)) => outgoing.resend(now.mono, self.options.heartbeat, envelope, winner, effects),
-            // The request is late, because the election is over.
+            // Ignore a request that arrives after the election has ended.
             None if self.hard.configuration.epoch == self.hard.epoch => {}
             None => {
                 let outgoing = Outgoing::begin(now.mono, winner, FROM_VOTER, self.applied, effects);

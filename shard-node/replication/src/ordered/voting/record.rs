@@ -1,9 +1,10 @@
 //! The group's record in the metadata store.
 //!
-//! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the group's
-//! configuration, so that routers find the primary and placement sees which replicas have caught up. No election, commit
-//! or read waits for either. Each copy is a configuration that was in force, so replicas can adopt it like one from a
-//! peer. The barrier of its change is committed, so placement can have the data of removed voters deleted.
+//! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the
+//! group's configuration, so that routers find the primary and placement sees which replicas have caught up. No
+//! election, commit or read waits for the record. Each copy is a configuration that was in force, so replicas can adopt
+//! it like one from a peer. The primary copies a configuration only after its barrier is committed. Placement can
+//! therefore safely have the data of removed voters deleted.
 
 use crate::contract::{CasId, CasOutcome, Effect};
 use crate::ordered::core::OrderedReplica;
@@ -25,7 +26,8 @@ impl OrderedReplica {
         outcome: CasOutcome,
         effects: &mut Vec<Effect>,
     ) {
-        // A late success cannot do harm: it stores a configuration that was in force, or founds the group.
+        // A compare-and-swap that succeeds late is harmless. It stores a configuration that was in force, or creates
+        // the group.
         self.changes.lost(attempt);
         match outcome {
             CasOutcome::Won(record) => {

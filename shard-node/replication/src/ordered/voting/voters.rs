@@ -13,7 +13,8 @@ use crate::ordered::progress::PeerProgress;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, Member, Mono, NodeId, Now, Payload};
 
 impl OrderedReplica {
-    /// Makes the next change towards the replicas that the metadata store lists and the requested mode, if any.
+    /// Makes the next configuration change, if one is needed. The target is the requested mode and the list of replicas
+    /// in the metadata store.
     pub(in crate::ordered) fn tend_voters(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.note_lag(now.mono);
         let Some(primary) = &self.primary else { return };

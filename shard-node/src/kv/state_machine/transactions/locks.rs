@@ -5,7 +5,6 @@ use foldhash::fast::RandomState;
 use fulcrum_types::TransactionId;
 use std::collections::{BTreeSet, HashMap};
 
-/// Mode of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// For writing. Only one transaction can hold the lock.
@@ -69,7 +68,6 @@ impl Locks {
         }
     }
 
-    /// Releases a lock.
     pub(super) fn release(&mut self, key: &[u8], id: TransactionId) {
         let free = match self.by_key.get_mut(key) {
             None => return,

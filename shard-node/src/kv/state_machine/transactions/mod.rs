@@ -15,7 +15,7 @@
 //! Records and intents are stored under their own kinds, so snapshots and checksums include them. Memory has only what
 //! every command needs ([`table`]): prepared transactions, locks, and commits that are not resolved everywhere.
 //!
-//! **Not here.** Lock waits, timeouts and requests to the home group belong to the primary (`node`). They are not
+//! **Out of scope.** Lock waits, timeouts and requests to the home group belong to the primary (`node`). They are not
 //! replicated.
 
 mod codec;
@@ -182,7 +182,7 @@ impl StateMachine {
             .map(|(id, committed)| (*id, committed))
     }
 
-    /// Returns one such commit.
+    /// Returns the commit of this transaction if some participant may not have resolved it yet.
     #[must_use]
     pub fn unresolved_one(&self, id: TransactionId) -> Option<&Committed> {
         self.transactions.unresolved.get(&id)

@@ -66,7 +66,7 @@ impl StateMachine {
         request: &Transact,
     ) -> Result<ApplyOutcome, StorageError> {
         let id = request.id;
-        // This changes only if the transaction commits.
+        // Annotate the entry as having no effect. A commit clears the flag.
         self.annotation.nothing = true;
         match self.transaction(store, id)? {
             None => {}
@@ -105,8 +105,8 @@ impl StateMachine {
         Ok(vote(Vote::Decided(decision)))
     }
 
-    /// Prepares a transaction. With `give_way`, the prepare is rejected, because that older transaction waits for the
-    /// same lock.
+    /// Prepares a transaction. The prepare is rejected if `give_way` names an older transaction that waits for the same
+    /// lock.
     pub(in crate::kv::state_machine) fn prepare(
         &mut self,
         store: &mut Store,
@@ -116,7 +116,7 @@ impl StateMachine {
     ) -> Result<ApplyOutcome, StorageError> {
         let id = request.id;
         if request.decides() {
-            // This changes only if the transaction commits.
+            // Annotate the entry as having no effect. A commit clears the flag.
             self.annotation.nothing = true;
         }
         let known = self.transaction(store, id)?;
@@ -228,8 +228,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Checks the keys against the locks. Without a rank, the request waits for every holder. With one, it waits only
-    /// for younger holders and is rejected otherwise.
+    /// Checks the keys against the locks. Without a rank, the request waits for every holder. With a rank, it waits
+    /// only for younger holders and is rejected otherwise.
     fn judge(&self, keys: &LockKeys, rank: Option<(Priority, TransactionId)>) -> Judged {
         let locks = &self.transactions.locks;
         if locks.is_empty() {

@@ -78,7 +78,7 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
     let placed = map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(5));
     bench.handle(5, Event::Map(Arc::new(placed)));
     assert_eq!(restored(&bench), (DataId(5), vec![Index(1)], Index(0)));
-    // A newer map decides.
+    // A newer map lets the node delete the data.
     bench.handle(6, elsewhere(6));
     assert_eq!(bench.node.status().replicas, 0);
     let placed = map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(7));
@@ -276,6 +276,6 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         bench.iterate(ms);
         bench.sync(ms);
     }
-    // It led an epoch, but no voter is the only witness of a loss.
+    // The replica led an epoch, but a former voter need not stay to report lost writes.
     assert_eq!(bench.node.status().replicas, 0);
 }
