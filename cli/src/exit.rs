@@ -216,7 +216,7 @@ fn remedy_of(error: &Error) -> Option<String> {
     }
 }
 
-/// Returns the remedy that fits the reason why the last attempt of a transaction was aborted.
+/// Returns the remedy for the abort cause of a transaction's last attempt.
 fn remedy_of_abort(last: &RequestError) -> Option<String> {
     let RequestError::Aborted { cause, .. } = last else {
         return remedy_of(&Error::Request(last.clone()));

@@ -15,7 +15,6 @@ pub(crate) fn current() -> Option<TraceContext> {
 /// The span of a traced command.
 pub(crate) struct CommandSpan(Span);
 
-/// Starts the span of the command.
 pub(crate) fn begin() -> CommandSpan {
     let span = trace::wanted(SpanSide::Internal, "fulcrum");
     if let Some(context) = span.context() {

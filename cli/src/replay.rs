@@ -73,7 +73,8 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
                 op: op.clone(),
             });
         }
-        // All writes of a batch share an idempotency key. The key marks a retry only if an earlier entry has it.
+        // All writes of a batch share an idempotency key. The key marks a retry only if an earlier entry has the same
+        // key.
         seen.extend(own);
     }
     let lost = |(key, writes): (&Bytes, Vec<LostWrite>)| LostKey {

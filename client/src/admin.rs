@@ -58,7 +58,7 @@ pub struct ClusterStatus {
     pub groups: Vec<GroupStatus>,
     /// Placement status. `None` if the metadata store does not answer.
     pub placement: Option<PlacementStatus>,
-    /// If the metadata store was restored from an older state, explains this.
+    /// An explanation, present only if the metadata store was restored from an older state.
     pub metadata_rollback: Option<String>,
 }
 
@@ -86,9 +86,9 @@ pub struct NodeStatus {
     pub zone: String,
     /// Why the router could not query the node. `None` if the node answered.
     pub unreachable: Option<String>,
-    /// Number of groups that it leads.
+    /// Number of groups that the node leads.
     pub primaries: u32,
-    /// Number of groups of which it holds a replica.
+    /// Number of groups of which the node holds a replica.
     pub replicas: u32,
     /// Whether the node holds a valid lease in the metadata store, as far as the router can tell.
     pub leased: bool,
@@ -118,7 +118,7 @@ pub struct GroupStatus {
     pub keyspace: String,
     /// Replication mode of the keyspace.
     pub mode: Mode,
-    /// Number of slots that it owns.
+    /// Number of slots that the group owns.
     pub slots: u32,
     /// Current epoch.
     pub epoch: Epoch,
@@ -164,19 +164,19 @@ pub struct ReplicaStatus {
     pub epoch: Epoch,
     /// Index of the last entry in its log.
     pub last_index: Index,
-    /// Highest index that it knows to be committed.
+    /// Highest index that the replica knows to be committed.
     pub commit_index: Index,
-    /// Highest index that it has applied.
+    /// Highest index that the replica has applied.
     pub applied_index: Index,
-    /// Number of entries that it lags behind the primary, as measured by the primary.
+    /// Number of entries by which the replica lags behind the primary, as measured by the primary.
     pub lag_entries: u64,
-    /// How long it has been behind the primary, as measured by the primary.
+    /// How long the replica has been behind the primary, as measured by the primary.
     pub lag: Duration,
-    /// Staleness bound that it can currently prove, if any.
+    /// Staleness bound that the replica can currently prove, if any.
     pub staleness: Option<Duration>,
     /// Whether its node answered.
     pub reachable: bool,
-    /// Amount of data that it holds, as of its applied index.
+    /// Amount of data that the replica holds, as of its applied index.
     pub data: DataSize,
 }
 
@@ -221,11 +221,11 @@ pub struct Certificate {
 pub struct LostEntry {
     /// Position in the lost log.
     pub position: LogPosition,
-    /// Whether it may have been acknowledged.
+    /// Whether the entry may have been acknowledged.
     pub acknowledged: bool,
     /// Replicated time of the entry, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The writes that it contained.
+    /// The writes that the entry contained.
     pub writes: Vec<WriteOp>,
     /// Idempotency key of each write, if it had one.
     pub idempotency: Vec<Option<IdempotencyKey>>,

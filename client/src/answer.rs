@@ -52,7 +52,7 @@ impl WriteResult {
         matches!(self.outcome, WriteOutcome::Applied { .. })
     }
 
-    /// The current version of the key: that of this write, or that of the value that failed the condition.
+    /// The current version of the key. It belongs to this write, or to the value that failed the condition.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         match &self.outcome {

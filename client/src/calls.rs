@@ -1,7 +1,7 @@
 //! Sends the reads and commits of all transactions over one stream to a router.
 //!
-//! A separate call costs client and router as much as all other work for the request. On a shared stream, calls that
-//! arrive together share messages.
+//! A separate gRPC call per request would double the work of client and router. On a shared stream, calls that arrive
+//! together share messages.
 //!
 //! - The stream is opened on first use, and again after it has broken.
 //! - Nothing is sent before the router has accepted the stream. A stream that failed to open has therefore sent

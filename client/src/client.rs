@@ -302,7 +302,6 @@ fn end<T>(span: Span, result: Result<T, FinalError>) -> Result<T, FinalError> {
 }
 
 impl FinalError {
-    /// Ends a span with this result.
     pub(crate) fn end(&self, span: Span) {
         let (code, reason) = match self {
             FinalError::Rejected(error) => return span.end(Some(error)),

@@ -124,9 +124,9 @@ impl Config {
         self
     }
 
-    /// Makes requests part of the caller's trace. The client calls `current` once per request. It returns the caller's
-    /// span, if its trace is recorded. See `current_span` (feature `tracing-opentelemetry`). Without this setting,
-    /// requests do not join a trace.
+    /// Makes requests part of the caller's trace. The client calls `current` once per request. `current` returns the
+    /// caller's span, if its trace is recorded. See `current_span` (feature `tracing-opentelemetry`). Without this
+    /// setting, requests do not join a trace.
     #[must_use]
     pub fn trace_parent(mut self, current: fn() -> Option<TraceContext>) -> Self {
         self.trace_parent = Some(current);

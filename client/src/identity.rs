@@ -5,9 +5,10 @@
 //! that number on.
 //!
 //! - A number is unfinished while its write is in flight. It stays unfinished while an
-//!   [`UnfinishedWrite`](crate::UnfinishedWrite) with it exists.
+//!   [`UnfinishedWrite`](crate::UnfinishedWrite) with that number exists.
 //! - The client requests a new id after 60 s, long before outcomes expire. Writes in flight keep their old id.
-//! - Attempts of transactions use the same sequence of numbers. The groups keep their outcomes by age alone.
+//! - Attempts of transactions use the same sequence of numbers. The groups expire their outcomes by age and ignore the
+//!   low-water mark.
 //! - The clock for these ages continues while the machine is suspended. If an id is too old nevertheless, the groups
 //!   reject it, and the client requests a new one.
 

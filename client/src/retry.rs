@@ -4,8 +4,8 @@
 //! unreachable routers, broken connections and errors caused by overload. All attempts of a write carry the same
 //! idempotency key.
 //!
-//! If an attempt of a write may have been applied, later errors do not change that. Only a response settles the
-//! outcome, or the error that the transaction was aborted.
+//! If an attempt of a write may have been applied, later errors do not change that. Only a successful response or an
+//! abort of the transaction settles the outcome.
 
 use fulcrum_common::routing::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
@@ -36,7 +36,6 @@ pub(crate) enum FinalError {
 /// The state of one request over all its attempts.
 #[derive(Debug, Default)]
 pub(crate) struct Retries {
-    /// Whether the request is a write.
     write: bool,
     /// Whether to stop at the first error or lost response. The caller then decides about further attempts.
     once: bool,
@@ -106,7 +105,8 @@ impl Retries {
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
-            // The last attempt often has too little time left to find the reason, so add that of an earlier attempt.
+            // The last attempt often has too little time left to find the reason, so add the reason from an earlier
+            // attempt.
             Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
                 Some(before) => format!("{reason}; earlier attempt: {before}"),
                 None => reason.clone(),

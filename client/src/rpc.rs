@@ -21,14 +21,12 @@ use tonic::{Request, Response, Status};
 
 /// A request type and its method.
 pub(crate) trait Unary: Clone + Send + Sync {
-    /// The response type.
     type Answer: Send;
     /// Whether the request is a write. If its response is lost, the outcome is unknown.
     const WRITE: bool;
     /// Name of the span in traces. `None` if the method is not traced.
     const SPAN: Option<&'static str> = None;
 
-    /// Sends the request.
     fn call(
         channel: Transport,
         request: Request<Self>,

@@ -179,7 +179,6 @@ impl Scan {
     }
 }
 
-/// A scan in progress.
 struct ScanCursor {
     scan: Scan,
     left: Option<u64>,

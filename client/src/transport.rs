@@ -5,7 +5,7 @@
 //!
 //! The connection is opened on first use, and again after it has closed. Callers that arrive while an attempt to
 //! connect is running share its result. A connection counts as open only after the server has sent something on it. A
-//! server that rejects the client's certificate reports this first, so no request is lost.
+//! server that rejects the client's certificate sends the rejection as its first data, so no request is lost.
 
 use crate::error::Error;
 use crate::token::Token;

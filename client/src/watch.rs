@@ -202,7 +202,6 @@ impl Stream for WatchEvents {
 /// An event, and the position of its group after the event.
 type PositionedEvent = (WatchEvent, Option<WatchPosition>);
 
-/// A watch in progress.
 struct ActiveWatch {
     watch: Watch,
     token: Arc<Mutex<Option<WatchToken>>>,

@@ -5,7 +5,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// Maximum distance of two readings that count as simultaneous.
+/// Maximum time between two clock readings that count as simultaneous.
 const CLOSE: Duration = Duration::from_micros(2);
 
 /// The source of time for a service.
@@ -29,8 +29,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// One moment on both clocks of the machine. It converts monotonic times to wall times. Use it only for times that
-/// people see: nothing may depend on them.
+/// One moment on both clocks of the machine. It converts monotonic times to wall times. Use it only for display: no
+/// decision may depend on the results.
 #[derive(Clone, Copy, Debug)]
 pub struct Anchor {
     mono: Mono,

@@ -151,8 +151,8 @@ where
     Ok(settings)
 }
 
-/// Rejects an address that other machines can reach, unless `protected` is set. Set it if the port is encrypted or the
-/// operator has allowed insecure access.
+/// Rejects an address that other machines can reach, unless `protected` is set. Set `protected` if the port is
+/// encrypted or the operator has allowed insecure access.
 pub fn check_listen(key: &str, address: SocketAddr, protected: bool) -> Result<(), ConfigError> {
     if address.ip().is_loopback() || protected {
         return Ok(());

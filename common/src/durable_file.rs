@@ -20,7 +20,7 @@ pub fn write_draft(directory: &Path, name: &str, parts: &[&[u8]]) -> io::Result<
     file.sync_all()
 }
 
-/// Gives the draft the name of the file. After an error, the file may have either content.
+/// Renames the draft over the file. After an error, the file may have either content.
 pub fn publish_draft(directory: &Path, name: &str) -> io::Result<()> {
     fs::rename(draft(directory, name), directory.join(name))?;
     File::open(directory)?.sync_all()

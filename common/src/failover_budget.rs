@@ -89,7 +89,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         most,
     };
     let voting = options.mode.is_voting();
-    // The backups that can campaign after the first one, if that one has failed too. A voting group needs a majority.
+    // The backups that can campaign if the first candidate has failed too. A voting group needs a majority.
     let others_in_line = match voting {
         true => (options.replication_factor / 2).saturating_sub(1),
         false => options.replication_factor.saturating_sub(2),
@@ -128,7 +128,8 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         let what = "the other backups report their log positions";
         waits.push(wait(Phase::Detect, what, None, Duration::ZERO, CAMPAIGN_INTERVAL));
     }
-    // Each deferral takes two pauses. After it, the candidate queries the others again, which takes up to one more.
+    // Each deferral takes two pauses. The candidate then queries the other replicas again, which takes up to one more
+    // pause.
     let others_first = CAMPAIGN_INTERVAL * 3 * DEFERRALS;
     if options.mode == Mode::Async && others_in_line > 0 {
         let what = "a candidate with a longer log or more connections goes first";

@@ -302,7 +302,7 @@ impl ClusterMap {
     }
 
     /// Returns whether a group was removed after every participant had resolved all transactions that the group
-    /// committed. A transaction that is still in doubt was therefore not committed there.
+    /// committed. If so, the group did not commit any transaction that is still in doubt.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
         let run = self.drained.range(..=group).next_back();

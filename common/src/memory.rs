@@ -39,8 +39,8 @@ fn machine(root: &Path) -> Option<u64> {
 /// Returns the limits that apply to a control group, given a line `hierarchy:controllers:/path`. The limits of its
 /// ancestors apply too.
 ///
-/// In a container, the path can be that of the host, while only its root is mounted here. Groups that do not exist are
-/// skipped.
+/// In a container, the path can refer to the host's hierarchy, while only the container's own group is mounted, as the
+/// root. Groups that do not exist are skipped.
 fn limits(root: &Path, line: &str) -> Vec<u64> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {

@@ -115,9 +115,9 @@ fn least_loaded(load: &[usize]) -> usize {
     (0..load.len()).min_by_key(|at| load[*at]).unwrap_or(0)
 }
 
-/// Returns the table after the group `new` has joined. Only the slots that it takes over move, as many as make a fair
-/// share. Each comes from the group that has the most slots at that moment. If no group exceeded its bound before, none
-/// does afterwards.
+/// Returns the table after the group `new` has joined. The new group takes over its fair share of the slots, and no
+/// other slot moves. Each moved slot comes from the group that has the most slots at that moment. If no group exceeded
+/// its bound before, none does afterwards.
 #[must_use]
 pub fn add_group(current: &[GroupId], new: GroupId) -> Vec<GroupId> {
     let mut table = current.to_vec();

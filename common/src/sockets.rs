@@ -6,8 +6,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
 
-/// Disables Nagle's algorithm on an accepted connection. With it, latency rises by a factor of 100. The gRPC server
-/// does not do this itself for connections that it gets as a stream.
+/// Disables Nagle's algorithm on an accepted connection. The algorithm would increase latency by a factor of 100. The
+/// gRPC server does not do this itself for connections that it gets as a stream.
 pub fn without_delay(accepted: &TcpStream) {
     if let Err(error) = accepted.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an accepted connection");

@@ -2,9 +2,9 @@
 //!
 //! If two processes have the same node number, at most one of them can change anything. Every data directory has a
 //! random id. The key `/fulcrum/<cluster>/directories/<N>` holds the id and the [`Place`] of the directory that belongs
-//! to node N. Another directory can replace it only while no process with that number is alive, for example after a
-//! disk was replaced. The replacing transaction checks this. Every later transaction of a node checks that its own
-//! claim is still valid. The metadata store thus fences a process that was replaced while it was away.
+//! to node N. Another directory can take over the claim only while no process with that number is alive, for example
+//! after a disk was replaced. The replacing transaction checks this. Every later transaction of a node checks that its
+//! own claim is still valid. The metadata store thus fences a process that was replaced while it was away.
 //!
 //! A copy of a directory has the same id but another place. Its process must wait until the lease of the first process
 //! expires. The same directory at the same place needs no wait, because the directory's lock shows that the first

@@ -6,10 +6,10 @@
 //!
 //! Every cluster instance therefore has a random instance id. The first process stores it under
 //! `/fulcrum/<cluster>/founding`. A data directory keeps the id of its instance in the file `founding`. A directory
-//! without this file joins the current instance. With another id, the node stops with an error.
+//! without this file joins the current instance. If the file has another id, the node stops with an error.
 //!
-//! A node with data never creates an instance id. In an etcd that lost its data, running nodes would take the new id
-//! for that of another cluster, and `fulcrum metadata repair` could not restore the metadata from them.
+//! A node with data never creates an instance id. In an etcd that lost its data, running nodes would mistake the new id
+//! for another cluster's id, and `fulcrum metadata repair` could not restore the metadata from them.
 //!
 //! A node's number also belongs to one data directory only. A process can change metadata only while this claim is
 //! valid (see `claim`).

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Why a process ended without a request to stop.
+/// Why a process stopped unexpectedly.
 #[derive(Debug)]
 pub enum ExitReason {
     /// Invalid arguments or settings. Exit code 2.
@@ -36,7 +36,7 @@ impl fmt::Display for ExitReason {
 }
 
 impl ExitReason {
-    /// The reason for a service that ended although nothing requested it.
+    /// The error for a service that stopped unexpectedly.
     #[must_use]
     pub fn of_end(ended: Result<(), String>) -> Self {
         let reason = ended.err();

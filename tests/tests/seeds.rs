@@ -5,7 +5,7 @@ use fulcrum_tests::sim::plan::PlanOptions;
 use fulcrum_tests::sim::run::{REGRESSIONS, run, seeds_of};
 use fulcrum_types::Mode;
 
-/// Runs the kept seeds of these settings. Returns their number.
+/// Runs the regression seeds of these settings. Returns their number.
 fn kept_seeds_pass(choice: PlanOptions) -> usize {
     let seeds = seeds_of(REGRESSIONS, choice.seed_prefix());
     for seed in &seeds {

@@ -24,9 +24,9 @@ const PACKAGE: Package = Package {
 /// Whether tests can use etcd.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Etcd {
-    /// The tests find it.
+    /// etcd is where the tests look for it.
     There,
-    /// The tests that need it are skipped, for this reason.
+    /// The tests that need etcd are skipped, for this reason.
     LeftOut(String),
 }
 

@@ -1,6 +1,5 @@
 //! Finds the code blocks in Markdown, between lines that start with three backquotes.
 
-/// A code block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Fence<'a> {
     /// The text after the opening backquotes.

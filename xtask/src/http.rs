@@ -6,7 +6,6 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// An HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Response {
     status: String,

@@ -24,7 +24,7 @@ const EXPIRE_EVERY: Duration = Duration::from_millis(500);
 /// Time for started nodes to appear in the cluster map.
 const REGISTER_WITHIN: Duration = Duration::from_secs(15);
 
-/// A running cluster. Dropping it crashes it.
+/// A running cluster. Dropping this value crashes the cluster.
 pub struct LocalCluster {
     clock: Arc<dyn Clock>,
     metadata: EmbeddedMetadata,
@@ -234,7 +234,7 @@ impl LocalCluster {
         self.metadata.stop();
     }
 
-    /// Continues the metadata store with all its data.
+    /// Resumes the metadata store with all its data.
     pub fn resume_metadata(&self) {
         self.metadata.resume();
     }
@@ -265,7 +265,7 @@ impl LocalCluster {
         self.wait_until_known(&[node]).await
     }
 
-    /// Waits until any node ends without a request. Returns the node and the reason.
+    /// Waits until any node stops unexpectedly. Returns the node and the reason.
     pub async fn node_ended(&self) -> (NodeId, String) {
         let ends = self.nodes.iter().filter_map(|(node, slot)| {
             let running = slot.running.as_ref()?;

@@ -130,7 +130,6 @@ fn ending(
     }
 }
 
-/// The input of an import.
 struct ImportInput {
     bytes: Box<dyn Read + Send>,
     name: String,

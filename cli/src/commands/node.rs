@@ -98,7 +98,6 @@ async fn until_empty(context: &Context, admin: &Admin, node: NodeId) {
     }
 }
 
-/// Describes the progress of a drain.
 pub(super) fn progress(left: &DrainingNode) -> String {
     if left.replicas == 0 {
         return format!("{} is drained: no replicas left", left.node);

@@ -14,8 +14,8 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use std::time::Duration;
 
-/// Level of the reads that decide what to do with a key. They must see a state newer than the failover, and this bound
-/// ensures it. Even newer writes are detected by the condition of the write itself.
+/// Level of the reads that decide what to do with a key. They must see a state newer than the failover, which this
+/// bound ensures. The condition of the replayed write detects any writes that the read missed.
 const FRESH: Level = Level::Bounded(Duration::from_millis(100));
 /// Maximum number of keys processed concurrently.
 const AT_ONCE: usize = 32;
@@ -53,8 +53,7 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     let tombstones = tombstones(client, &keyspace).await?;
     let keyspace = client.keyspace(&keyspace);
     let mut tally = ReplayCounts::default();
-    // Newest certificate first: the writes that it lost were made on top of the state that survived the older
-    // failovers.
+    // Newest certificate first: its lost writes were made on top of the state that survived the older failovers.
     for certificate in &certificates {
         let lost = lost_keys(certificate, args.never_acknowledged);
         let label = format!("{group} {} -> {}", certificate.old_epoch, certificate.new_epoch);
@@ -162,8 +161,8 @@ impl ReplayJob<'_> {
         (self.settle(&lost).await, undetermined)
     }
 
-    /// Removes writes that the surviving history knows by their idempotency key, because they were not lost. Returns
-    /// the number of writes with expired outcome records. Those are kept.
+    /// Removes writes whose idempotency key is in the surviving history, because they were not lost. Returns the number
+    /// of writes with expired outcome records. Those are kept.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
         let mut undetermined = 0;
         let mut own: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());

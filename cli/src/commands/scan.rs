@@ -12,7 +12,6 @@ use futures::TryStreamExt;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
-/// Result of a scan.
 struct ScanResult {
     rows: Vec<Row>,
     resume: Option<Bytes>,

@@ -1,9 +1,9 @@
 //! Checks the responses that clients received against the guarantees of the store.
 //!
 //! The checkers rely on what clients observed, not on the store's own state. They only need to know which log entries
-//! survived a failover. Loss certificates show this for groups that have one. For other groups, an epoch is assumed to
-//! start at the lowest index that a client saw in it. Losses that this estimate misses are found by reading every key
-//! after recovery.
+//! survived a failover. If a group has a loss certificate, the certificate shows this. For other groups, an epoch is
+//! assumed to start at the lowest index that a client saw in it. Losses that this estimate misses are found by reading
+//! every key after recovery.
 
 use super::incident::RecoveredCluster;
 use super::load::seen;

@@ -79,7 +79,6 @@ impl Recovery {
     }
 }
 
-/// Kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum OperationKind {
     Read,

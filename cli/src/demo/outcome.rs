@@ -19,7 +19,6 @@ pub(super) struct ResultRow {
     pub(super) lost: usize,
 }
 
-/// All results of the demo.
 pub(super) struct DemoResults {
     pub(super) seed: u64,
     pub(super) nodes: u64,

@@ -124,8 +124,8 @@ impl RecordReader {
     }
 }
 
-/// Reads at least three bytes if there are as many. Detection then also works for a pipe that delivers its first bytes
-/// one by one.
+/// Reads at least three bytes unless the input is shorter. Detection then also works for a pipe that delivers its first
+/// bytes one by one.
 struct FullReader<R>(R);
 
 impl<R: Read> Read for FullReader<R> {

@@ -62,7 +62,7 @@ impl KeyChooser {
         }
     }
 
-    /// Includes records that were added since.
+    /// Adds newly inserted records to the selection.
     pub fn grow(&mut self, records: u64) {
         if records > self.records {
             self.records = records;

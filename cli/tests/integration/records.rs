@@ -1,4 +1,4 @@
-//! Tests that records are unchanged after export and import. Devices, pipes and links stay what they are when an export
+//! Tests that records are unchanged after export and import. Devices, pipes and links are not replaced when an export
 //! writes to them.
 
 use crate::support::{DevProcess, fulcrum, text};

@@ -98,7 +98,6 @@ pub(super) enum LaneTarget {
     Node(NodeId, mpsc::Sender<Box<QueuedRequest>>),
 }
 
-/// The background task of a lane.
 pub(super) struct Runner {
     inner: Arc<ClientInner>,
     target: LaneTarget,

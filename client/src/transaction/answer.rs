@@ -20,8 +20,8 @@ pub struct TransactionResult<T> {
     pub rounds: u32,
     /// The id of the last attempt.
     pub id: TransactionId,
-    /// One receipt per group. After an outcome lookup, there is only that of the home group. The session, if any, has
-    /// already observed all receipts.
+    /// One receipt per group. After an outcome lookup, only the home group's receipt is present. The session, if any,
+    /// has already observed all receipts.
     pub receipts: Vec<Receipt>,
     /// Number of attempts.
     pub attempts: u32,

@@ -39,7 +39,6 @@ impl AttemptController {
         }
     }
 
-    /// Starts the next attempt.
     pub(super) async fn begin(&mut self, client: &Client, options: &TransactionOptions) -> Result<Arc<Attempt>, Error> {
         let id = client.inner.transaction_id(self.until).await;
         let id = id.map_err(|error| self.explained(error))?;

@@ -71,7 +71,7 @@ fn atomic_history() -> History {
         let client = usize::try_from(n % CLIENTS).unwrap_or(0);
         let share = random.unit();
         let key = zipf.partition_point(|sum| *sum < share).min(KEYS - 1);
-        // Operations take effect at intervals of 100. Operations of other clients overlap each of them.
+        // One operation takes effect every 100 ns. Each overlaps operations of other clients.
         let effect = n * 100;
         let (begin, end) = (effect.saturating_sub(random.below(3_100)), effect + random.below(3_100));
         let reads = random.below(2) == 0;

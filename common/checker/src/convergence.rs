@@ -20,8 +20,8 @@ pub struct ReplicaState {
     pub checksum: u64,
 }
 
-/// Compares states that were taken at any time, from one surviving history. Replicas with equal applied indices must
-/// have equal checksums.
+/// Compares states from one surviving history. The states may have been recorded at different times. Replicas with
+/// equal applied indices must have equal checksums.
 #[must_use]
 pub fn check(states: &[ReplicaState]) -> Vec<Violation> {
     let mut first: BTreeMap<(GroupId, Index), &ReplicaState> = BTreeMap::new();

@@ -50,8 +50,10 @@ pub fn check(history: &History) -> Vec<Violation> {
 }
 
 /// Searches for three acknowledgements in one epoch, each requested after the previous one had arrived, of which the
-/// first two came from different nodes. One of these two nodes did not order the epoch. It therefore answered as the
-/// primary of a later epoch, or as a second primary of this one. After that, no write can be ordered in this epoch.
+/// first two came from different nodes. At least one of the two nodes was not the epoch's primary. That node answered
+/// as the primary of a later epoch, or as a second primary of this one. After that, no write can be ordered in this
+/// epoch.
+/// epoch.
 fn check_primaries(
     operations: &[Operation],
     group: GroupId,

@@ -172,7 +172,8 @@ impl<'a> KeyChecker<'a> {
         violations.push(Violation::new("staleness", vec![place, missed.place], why).on_key(&read.key));
     }
 
-    /// Returns the newest version that the read can have reflected. Returns `None` if the response does not show it.
+    /// Returns the newest version that the read can have reflected. Returns `None` if the response does not reveal this
+    /// version.
     fn reflected(&self, read: &Operation) -> Option<Index> {
         match read.seen()? {
             Seen::Present { value, version } => {

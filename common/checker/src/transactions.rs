@@ -308,7 +308,7 @@ fn longest_lists(transactions: &[Transaction]) -> HashMap<TransactionKey, Vec<El
     longest
 }
 
-/// Formats a list for messages. Of a long list, it shows only the end.
+/// Formats a list for messages. Shows only the end of a long list.
 pub(crate) struct List<'a>(pub(crate) &'a [Element]);
 
 impl fmt::Display for List<'_> {

@@ -1,4 +1,4 @@
-//! Determines from an error whether etcd applied a write: surely not, or unknown.
+//! Classifies the error of a write to etcd: either the write was certainly not applied, or its outcome is unknown.
 //!
 //! A gRPC code alone is not enough. `Unavailable`, for example, can mean a refused connection, a connection that broke
 //! after the request arrived, or an etcd without a leader. It can also mean that etcd stopped waiting for a proposal
@@ -143,7 +143,6 @@ fn never_left(status: &Status) -> bool {
     false
 }
 
-/// Converts the error of a read.
 pub(crate) fn of_read(error: &Error) -> MetadataError {
     MetadataError::Unavailable(explained(error))
 }

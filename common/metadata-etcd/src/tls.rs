@@ -23,8 +23,8 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         .timeout(config.connect_timeout);
     if let (Some(file), Some(key)) = (&config.certificate_file, &config.key_file) {
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
-        // etcd only closes the connection in this case. The client notices this too late, possibly after it has sent a
-        // request.
+        // etcd would reject such a certificate by closing the connection without a reason. The client may notice this
+        // only after it has sent a request.
         if has_expired(authority.as_bytes(), certificate.as_bytes()) {
             let reason = format!("the certificate in {} has expired: renew it", file.display());
             return Err(invalid("etcd.certificate_file", reason));

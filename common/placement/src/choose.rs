@@ -2,8 +2,8 @@
 //!
 //! The order of preference is: healthy nodes, zones with the fewest replicas of the group, nodes with the fewest
 //! replicas overall. A rendezvous hash breaks ties, so that two groups on one node do not always share their other
-//! nodes too. The first replica becomes the primary. Of the chosen nodes, the one that is listed first in the fewest
-//! groups receives it. Replacement replicas use the same order of preference.
+//! nodes too. The first replica becomes the primary. It goes to the chosen node that is listed first in the fewest
+//! groups. Replacement replicas use the same order of preference.
 
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;

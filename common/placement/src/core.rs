@@ -314,8 +314,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Finds a replica that the group can lose. At least `wanted` live members that are not leaving must be in sync
-    /// without it, or it [is replaced](Self::is_replaced).
+    /// Finds a replica that can be removed. Either the replica [is replaced](Self::is_replaced), or at least `wanted`
+    /// other members are alive, in sync and not leaving.
     fn needless(&self, group: &GroupEntry) -> Option<NodeId> {
         let c = &group.configuration;
         if c.replicas.len() <= group.wanted {
@@ -338,9 +338,9 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Whether a voter on a leaving node can go although other voters are dead. At least `wanted` voters must remain, and
-    /// they must survive as many further failures as before. Waiting for the other dead voters would only prolong the
-    /// time with an even number of voters.
+    /// Whether a voter on a leaving node can be removed although other voters are dead. At least `wanted` voters must
+    /// remain, and they must survive as many further failures as before. Waiting for the other dead voters would only
+    /// prolong the time with an even number of voters.
     fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
         let c = &group.configuration;
         if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
@@ -373,8 +373,8 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Adds replicas to groups that lose some, starting with the groups that have the fewest live members. Returns the
-    /// groups for which no suitable node is left.
+    /// Adds replicas to groups with replicas on leaving nodes, starting with the groups that have the fewest live
+    /// members. Returns the groups for which no suitable node is left.
     fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> = cluster_state
@@ -399,8 +399,8 @@ impl<'a> Turn<'a> {
                 no_room.push(id);
                 continue;
             };
-            // A good zone is more important than speed. If only nodes that already receive a replica are in the best
-            // zone, the group waits for one of them.
+            // Spreading over zones matters more than speed. If all candidates in the best zone are already receiving a
+            // replica, the group waits for one of them.
             let crowd = |node: NodeId| crowding(&self.loads, &staying, node);
             let free = |node: NodeId| may(node) && !receiving.contains(&node) && crowd(node) == crowd(ideal);
             let Some(node) = best(id, &self.loads, &staying, free).filter(|_| room > 0) else {
@@ -425,7 +425,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Whether the node has no lease but is still in sync. The primary still hears from it, so its replica needs no
-    /// rebuild. Voters stay in the in-sync set when they are dead, so this proves nothing about them.
+    /// rebuild. This does not apply to voters, because dead voters stay in the in-sync set.
     fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
         !group.is_voting() && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }

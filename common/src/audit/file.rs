@@ -20,7 +20,7 @@ const QUEUE: usize = 256;
 const MAX_REJECTIONS: usize = 32;
 /// Permissions of a new file. Its group can read it.
 const MODE: u32 = 0o640;
-/// Time limit for a write. After it, the write counts as failed.
+/// Time limit for a write. A slower write counts as failed.
 const WITHIN: Duration = Duration::from_secs(5);
 
 struct Job {

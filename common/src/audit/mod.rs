@@ -59,7 +59,7 @@ pub struct Audit {
 /// Rate limit for entries about rejected actions.
 struct RejectionLimit {
     lines: Mutex<LogRateLimiter>,
-    /// Number of rejections that were not logged individually since the last entry with their number.
+    /// Number of rejections that were not logged individually since the last summary entry.
     left_out: AtomicU64,
 }
 
@@ -160,7 +160,7 @@ impl Audit {
         {
             let reason = format!("cannot write the audit log ({reason})");
             let error = RequestError::Stopped { reason };
-            // A slow disk may still write the first entry, so this one states that the action did not start.
+            // A slow disk may still write the first entry, so a second entry states that the action did not start.
             self.write_later(scope.end((error.code(), error.to_string())));
             return Err(error_to_status(&error));
         }

@@ -117,7 +117,7 @@ async fn a_disconnect_during_the_action_is_logged() {
     // Gives the action time to start after its first entry is written.
     let _ = tokio::time::timeout(std::time::Duration::from_millis(50), &mut never_done).await;
     drop(never_done);
-    // The thread writes in order, so the previous entry is in the file after this one.
+    // The thread writes in order, so the previous entry is in the file once this write completes.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     assert_eq!(lines(&path)[1]["outcome"], "abandoned");
 }
@@ -137,7 +137,7 @@ async fn a_disconnect_before_the_action_is_logged() {
         "the first entry is being written"
     );
     drop(leaving);
-    // The thread writes in order, so the previous entry is in the file after this one.
+    // The thread writes in order, so the previous entry is in the file once this write completes.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     let written = lines(&path);
     assert_eq!(
@@ -196,7 +196,7 @@ async fn rejections_above_the_limit_are_only_counted() {
     tokio::time::pause();
     tokio::time::sleep(std::time::Duration::from_secs(601)).await;
     tokio::time::resume();
-    // The thread writes in order, so the previous entry is in the file after this one.
+    // The thread writes in order, so the previous entry is in the file once this write completes.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     let reported = &lines(&path)[102];
     assert_eq!(

@@ -76,8 +76,8 @@ impl Caller {
         Self(CallerKind::Token(token))
     }
 
-    /// The caller of this request. The [`AuthenticationCheck`](super::AuthenticationCheck) before the service
-    /// stores it there.
+    /// The caller of this request. The [`AuthenticationCheck`](super::AuthenticationCheck) in front of the service
+    /// stores the caller in the request.
     ///
     /// # Errors
     /// If the service was set up without an authentication check, which is a bug.

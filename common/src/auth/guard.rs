@@ -58,7 +58,7 @@ struct Known {
     unreadable: Option<String>,
 }
 
-/// Compares a received token table with the known one.
+/// How a received token table compares with the known table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum News {
     None,
@@ -142,9 +142,9 @@ impl Guard {
     /// Stores a token table from the watch. `asked` is `None` for a change, which is ignored if it is older than the
     /// known table.
     ///
-    /// For a complete listing, `asked` is the time of its request. It replaces all tokens that were known at that time,
-    /// even if its revision is lower. A store that was restored from a snapshot continues from the snapshot's revision.
-    /// Only tokens from a direct call after `asked` can be newer than the listing.
+    /// For a complete listing, `asked` is the time of its request. The listing replaces all tokens that were known at
+    /// that time, even if its revision is lower. A store that was restored from a snapshot continues from the
+    /// snapshot's revision. Only tokens from a direct call after `asked` can be newer than the listing.
     pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let news = known.news(table.revision, asked);
@@ -166,8 +166,8 @@ impl Guard {
     /// the log every 60 s and sets a metric.
     pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // The repaired tokens will have a higher revision than the unreadable ones, but possibly a lower one than those
-        // known before.
+        // After a repair, the revision will be above that of the unreadable table. It may still be below the revision
+        // of the last readable table.
         if known.news(revision, asked) != News::None {
             known.revision = Some(revision);
         }

@@ -12,7 +12,7 @@
 //! cannot be guessed and a fast hash is sufficient. A slow password hash would allow unauthenticated clients to exhaust
 //! the CPU.
 //!
-//! The [`AuthenticationCheck`] before each service authenticates every call once and stores the [`Caller`] in the
+//! The [`AuthenticationCheck`] in front of each service authenticates every call once and stores the [`Caller`] in the
 //! request. The service then checks the caller's rights in each keyspace of the request (`wire::rights`), and
 //! [`authorize`] decides. [`Verb`] lists the operator actions and the rights that they need.
 //!

@@ -75,7 +75,6 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Counts and logs rejected calls.
 pub(super) struct RejectionLog {
     clock: Arc<dyn Clock>,
     count: IntCounterVec,

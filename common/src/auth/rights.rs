@@ -17,14 +17,14 @@ pub enum Scope {
 /// A right and its scope, for example `orders:read` or `*:admin`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Grant {
-    /// Where.
+    /// Where the right applies.
     pub scope: Scope,
-    /// What.
+    /// The granted right.
     pub right: Right,
 }
 
 impl Scope {
-    /// Text form of all keyspaces.
+    /// The text that stands for all keyspaces.
     pub const ALL: &str = "*";
 
     /// Parses a keyspace's name or `*`.

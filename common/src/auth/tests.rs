@@ -293,7 +293,7 @@ async fn end(mut response: Body) -> Code {
         Some(Ok(frame)) => Status::from_header_map(frame.trailers_ref().expect("the last frame must have trailers"))
             .unwrap()
             .code(),
-        // The request's direction ended first, and the service returned that error.
+        // The request stream ended first, and the service returned that stream's error.
         Some(Err(status)) => status.code(),
         None => panic!("the stream ended without a status"),
     }

@@ -95,7 +95,7 @@ pub fn parse(text: &str) -> Option<(&str, Secret)> {
     Some((id, Secret(from_hex(secret)?)))
 }
 
-/// Parses the id of a token with a record.
+/// Parses the id of a token that has a record in the metadata store.
 #[must_use]
 pub fn id_of(id: &str) -> Option<TokenId> {
     from_digits::<8>(id).map(|bytes| TokenId(u64::from_be_bytes(bytes)))

@@ -132,7 +132,7 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // Only groups in `sync` can begin to vote, and the operator cannot cancel this step.
+        // Only a group in `sync` can change to a voting mode, and the operator cannot cancel this step.
         let begins_voting = next.is_voting() && !from.is_voting();
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
         let waits = groups.iter().any(|group| self.waits_for(group));

@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::Server;
 
-/// Number of calls on one connection that the client may cancel before the server has accepted them. At one more, h2
-/// closes the connection with all its calls (`too_many_resets`), because cancelled calls cost the server about 1 KiB of
-/// memory each.
+/// Number of calls on one connection that the client may cancel before the server has accepted them. Above this limit,
+/// h2 closes the connection with all its calls (`too_many_resets`), because cancelled calls cost the server about 1 KiB
+/// of memory each.
 ///
 /// If a server stalls for some seconds, all calls that timed out in the meantime arrive as cancelled. h2's default of
 /// 20 would treat them as an attack.
@@ -35,7 +35,7 @@ pub struct ConnectionsConfig {
     /// Interval between HTTP/2 pings to the client.
     #[serde(with = "duration")]
     pub ping_every: Duration,
-    /// Time for the client to answer a ping. After it, the server closes the connection.
+    /// Time for the client to answer a ping. Without an answer, the server closes the connection.
     #[serde(with = "duration")]
     pub pong_within: Duration,
 }

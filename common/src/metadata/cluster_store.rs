@@ -170,7 +170,7 @@ impl ClusterStore {
         let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
         let absent = store.map_unchanged(MapVersion::ZERO);
         // The map exists after success and after a failed comparison. If the outcome is unknown, the read below checks
-        // it.
+        // whether the map exists.
         match store.metadata.txn(vec![absent], vec![empty]).await {
             Ok(_) | Err(MetadataError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
@@ -387,7 +387,7 @@ impl ClusterStore {
                 self.change_map(change).await?;
                 return Ok(NodeLease { lease });
             }
-            // The map has this node already, so only the lease is written. An upgraded node that restarts must not
+            // The map already has this node, so only the lease is written. An upgraded node that restarts must not
             // convert the map to a newer format. The transaction still checks the map's version, because an operator
             // can remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
@@ -477,8 +477,8 @@ impl ClusterStore {
     /// Replaces a group's configuration if `expected` is its current [store version](GroupConfiguration::store_version).
     /// Keeps the version in `proposal` only if the group has assigned it.
     ///
-    /// After [`StoreError::Unknown`], the proposal may already be the current configuration or may still become it.
-    /// After any other error, it never takes effect.
+    /// After [`StoreError::Unknown`], the proposal may already be the current configuration or may take effect later.
+    /// After any other error, the proposal never takes effect.
     pub async fn compare_and_swap(
         &self,
         group: GroupId,
@@ -508,8 +508,8 @@ impl ClusterStore {
     /// Reports the current metadata, then every change.
     ///
     /// After an interruption or compaction, the watcher lists all keys again and reports only newer values. Tokens are
-    /// an exception: it reports them after each listing, because a store that was restored from a snapshot can hold
-    /// older ones. If a value changes several times in a short time, the watcher may report only the last change.
+    /// an exception: the watcher reports them after each listing, because a store that was restored from a snapshot can
+    /// hold older ones. If a value changes several times in a short time, the watcher may report only the last change.
     ///
     /// Logs and skips values that cannot be read, except tokens ([`ClusterEvent::TokensUnreadable`]). Must be called
     /// within a Tokio runtime. The watch runs until the stream is dropped.
@@ -615,7 +615,7 @@ impl Watcher {
             sent.map_err(|_| ReceiverDropped)?;
         }
         // Apply the map's parts first: the head completes the map. Then report the map before the configurations,
-        // because receivers need it to use them.
+        // because receivers need the map to use a configuration.
         self.map.replace(&listing.entries);
         let (maps, others): (Vec<_>, Vec<_>) = listing.entries.into_iter().partition(|kv| kv.key == map_key);
         for found in maps.iter().chain(&others) {

@@ -130,7 +130,7 @@ fn after(start: Revision, changes: u64) -> Revision {
     Revision(start.0 + changes)
 }
 
-/// A transaction applies all changes or none. Every key that it sets gets its revision.
+/// A transaction applies all changes or none. Every written key gets the transaction's revision.
 pub async fn a_transaction_applies_all_or_nothing(subject: &dyn Subject) {
     let store = subject.store();
     assert_eq!(store.get("/a").await, Ok(None));

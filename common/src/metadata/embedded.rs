@@ -1,7 +1,7 @@
 //! Metadata store for a single process. `fulcrum demo` and tests use it.
 //!
-//! Changes run one at a time. A change is written to the store's file first, if it has one. Only then do readers and
-//! watchers see it, so they never see a change that a crash could undo.
+//! Changes run one at a time. A store with a file writes each change to the file before making it visible. Readers and
+//! watchers therefore never see a change that a crash could undo.
 //!
 //! Watchers read from a bounded history. A slow watcher uses no extra memory. If it falls too far behind, it receives
 //! an error and must list the keys again.
@@ -44,7 +44,7 @@ struct Inner {
     /// Locked while a change is decided, written and applied, so changes run one at a time.
     writer: Mutex<()>,
     state: Mutex<MetadataState>,
-    /// Whether an outage is simulated. Every call reads it while it holds the lock of `state`.
+    /// Whether an outage is simulated. Every call reads this flag while holding the lock of `state`.
     stopped: AtomicBool,
     changed: watch::Sender<Revision>,
 }

@@ -58,7 +58,7 @@ impl MetadataSnapshot {
             entries: get_list(decoder, |d| {
                 Ok(KeyValue {
                     key: String::from_utf8(d.bytes()?.into()).map_err(|_| Malformed::Text)?,
-                    // A copy does not keep the memory of the whole snapshot.
+                    // Copy the value, because a slice would keep the whole snapshot in memory.
                     value: Bytes::copy_from_slice(&d.bytes()?),
                     mod_revision: Revision(d.varint()?),
                     lease: get_option(d, |d| d.varint().map(LeaseId))?,

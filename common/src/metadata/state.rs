@@ -28,7 +28,6 @@ pub(super) enum MetadataChange {
     Grant { lease: LeaseId, ttl: Duration },
 }
 
-/// The complete state.
 #[derive(Debug)]
 pub(super) struct MetadataState {
     revision: Revision,

@@ -26,7 +26,7 @@ pub enum Malformed {
     /// A newer program wrote the record.
     #[error("unknown format {0}")]
     Format(u8),
-    /// A tag that means nothing.
+    /// A tag is unknown.
     #[error("unknown tag {0}")]
     Tag(u8),
     /// A number or length is out of range.
@@ -104,7 +104,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Starts to read `bytes`. Byte strings that it returns share their memory.
+    /// Starts to read `bytes`. Returned byte strings share the memory of `bytes`.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Decoder { rest: bytes }

@@ -9,8 +9,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// How long a request is retried while the group has too few in-sync replicas. A failover ends within this time, an
-/// outage does not. The time starts with the first such error. Before it, the group may have had no primary, which does
-/// not mean that replicas are missing.
+/// outage does not. The time starts with the first such error. Before that error, the group may have had no primary,
+/// which does not mean that replicas are missing.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether an error of a coalesced request may concern only one of its operations. Each operation must then be
@@ -220,7 +220,7 @@ impl Attempts {
             return Next::Fail(error);
         }
         if let RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } = error {
-            // Another replica may still have it: replicas remove old data at different times.
+            // Another replica may still have the requested data: replicas remove old data at different times.
             self.gone = Some(Box::new(error));
             return self.another(view, node);
         }

@@ -101,7 +101,7 @@ impl ClusterClock {
     }
 
     /// Waits until the time has been queried again, at most 500 ms. Use it before issuing timestamps that clients keep:
-    /// wall clocks may have jumped forward since the last round, and the groups' time with them.
+    /// a jump of the wall clocks may have advanced the groups' time since the last round.
     pub async fn refreshed(&self) {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();

@@ -162,7 +162,7 @@ impl RoutingTable {
     }
 
     /// Takes the group's primary from the receipt of its response. The metadata store reports a failover later, and
-    /// groups in `raft` and `paxos` fail over without it.
+    /// groups in `raft` and `paxos` fail over without the store.
     pub(super) fn learn_primary(&self, reply: &Reply) {
         let claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
         let claims = match reply {

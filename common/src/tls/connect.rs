@@ -41,7 +41,7 @@ pub struct Heard<S> {
 pub type Encrypted = Heard<Box<TlsStream<TcpStream>>>;
 
 /// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `heard` with `Ok` when the
-/// first data arrives, or with the reason why none did. Does not call it if the connection is dropped earlier.
+/// first data arrives, or with the reason why none did. Does not call `heard` if the connection is dropped earlier.
 ///
 /// # Errors
 /// Describes the cause and what the user can do about it.
@@ -58,7 +58,7 @@ pub async fn handshake(
 
 impl<S> Heard<S> {
     /// Wraps a connection. Calls `heard` with `Ok` when the first data arrives, or with the reason why none did. Does
-    /// not call it if the connection is dropped earlier.
+    /// not call `heard` if the connection is dropped earlier.
     pub fn new(stream: S, heard: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
         let heard: FirstDataReport = Box::new(heard);
         Self {

@@ -6,7 +6,6 @@ use crate::metrics::{MetricError, Metrics};
 use prometheus::{IntCounterVec, IntGauge};
 use std::net::SocketAddr;
 
-/// TLS metrics and log lines of a service.
 #[derive(Debug)]
 pub(super) struct HandshakeFailures {
     count: IntCounterVec,

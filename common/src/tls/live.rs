@@ -137,7 +137,6 @@ impl Tls {
     }
 }
 
-/// Parses a server name.
 pub(super) fn name_of(host: &str) -> Result<ServerName<'static>, ConfigError> {
     check_server_name("tls.server_name", Some(host))?;
     ServerName::try_from(host.to_owned()).map_err(|error| invalid("tls.server_name", error.to_string()))

@@ -43,7 +43,6 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Reads the files.
     pub(super) fn read(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Self, ConfigError> {
         let authority = pem::read("tls.ca", ca, pem::CERTIFICATE)?;
         let identity = match identity {

@@ -87,7 +87,7 @@ impl Acceptor {
 
 /// Gives a rejected client time to read the alert. If a socket is closed while received data is unread, the operating
 /// system resets the connection. The client then loses the alert if it has not read it yet. Clients do send data before
-/// they learn that their certificate was rejected, so this function reads it.
+/// they learn that their certificate was rejected, so this function drains the socket.
 async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut unread = [0; 1024];

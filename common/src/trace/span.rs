@@ -13,7 +13,7 @@ pub enum SpanSide {
     Client,
     /// The server.
     Server,
-    /// No call.
+    /// Work within one process, not a call.
     Internal,
 }
 

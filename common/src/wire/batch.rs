@@ -149,8 +149,8 @@ impl BatchBuilder<v1::PipelineAnswer> {
 }
 
 impl BatchBuilder<internal::Request> {
-    /// Adds a request to read one key. The result is the same as if `read` were its operation and `key` the query, but
-    /// nothing is copied into intermediate messages.
+    /// Adds a request to read one key. Encodes `read` as the operation and `key` as its query, without copying them
+    /// into intermediate messages.
     pub fn push_read_of_one(&mut self, request: &internal::Request, read: &internal::Read, key: &Bytes) {
         const KEY: u32 = 7;
         self.begin_read(request, read, encoding::bytes::encoded_len(KEY, key));

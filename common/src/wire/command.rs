@@ -22,8 +22,8 @@ fn with_positions(encoded: Bytes, seen: impl IntoIterator<Item = Option<LogPosit
 
 /// Decodes a command into the operation that it performs.
 ///
-/// The group of a transaction and the transaction to which a prepare gives way are ignored. The shard-node determines
-/// both itself.
+/// Two fields are ignored: a transaction's group, and the older transaction that a prepare must yield to. The
+/// shard-node determines both itself.
 ///
 /// # Errors
 /// The command is malformed, or this version does not know its format or kind.

@@ -17,7 +17,7 @@ pub fn asked<T>(request: &Request<T>) -> Option<Duration> {
     grpc_timeout(request.metadata().get(HEADER)?.to_str().ok()?)
 }
 
-/// The same for a request that is not decoded yet.
+/// The client's `grpc-timeout`, for a request that is not decoded yet.
 #[must_use]
 pub fn in_headers(headers: &HeaderMap) -> Option<Duration> {
     grpc_timeout(headers.get(HEADER)?.to_str().ok()?)

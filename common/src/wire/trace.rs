@@ -1,4 +1,4 @@
-//! Trace contexts on the wire. Single calls use a header, and operations in streams a field of 25 bytes.
+//! Trace contexts on the wire. Single calls use a header, and operations in streams use a field of 25 bytes.
 
 use bytes::Bytes;
 use fulcrum_types::TraceContext;

@@ -22,7 +22,8 @@ pub struct LossReports {
     empty: BTreeSet<Epoch>,
     won: BTreeMap<Epoch, Member>,
     never_led: Vec<(Member, Epoch, Epoch)>,
-    /// Reported epochs. The value is the newest epoch with a history that a report was compared with.
+    /// Epochs whose primary has reported its losses. The value is the newest epoch whose history such a report was
+    /// compared with.
     reported: BTreeMap<Epoch, Epoch>,
 }
 
@@ -48,7 +49,7 @@ impl LossReports {
         *known = against.max(*known);
     }
 
-    /// Whether reports by former primaries already cover everything of this epoch that the history of `new` lacks.
+    /// Whether reports by former primaries already cover all entries of this epoch that the history of `new` lacks.
     /// Findings of other replicas then add nothing.
     #[must_use]
     pub fn covers(&self, epoch: Epoch, new: Epoch) -> bool {
@@ -56,8 +57,8 @@ impl LossReports {
         covered || epoch < new && self.reported.range(epoch..new).any(|(_, against)| *against >= new)
     }
 
-    /// The primary of this epoch must report for the certificate of `new`. Epoch 0 means that nothing was acknowledged
-    /// before.
+    /// Returns the epoch whose primary must report its losses for the certificate of `new`. Epoch 0 means that nothing
+    /// was acknowledged before.
     #[must_use]
     pub fn due(&self, new: Epoch) -> Epoch {
         let mut epoch = new.prev();

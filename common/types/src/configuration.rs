@@ -17,7 +17,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// This node with this data.
+    /// Creates a member from its node and data id.
     #[must_use]
     pub fn new(node: impl Into<NodeId>, data: impl Into<DataId>) -> Self {
         let (node, data) = (node.into(), data.into());
@@ -102,7 +102,7 @@ impl GroupConfiguration {
         }
     }
 
-    /// This configuration as the metadata store returns it after it has stored it in its revision `revision`.
+    /// This configuration as the metadata store returns it after storing it at `revision`.
     #[must_use]
     pub fn stored_in(mut self, revision: ConfigVersion) -> Self {
         if self.version.is_assigned_by_group() {

@@ -1,8 +1,9 @@
 //! Consistent cuts: one moment across several groups, from which a backup is made.
 //!
-//! A **paused** group accepts no new prepares and commits no transactions. All other requests continue. The
-//! coordinator pauses every group of a cut and then **resumes** them. If every group stayed paused until it
-//! was resumed, there was one moment at which all groups were paused. No transaction lies on both sides of that moment.
+//! A **paused** group accepts no new prepares and commits no transactions. All other requests continue. The coordinator
+//! pauses every group of a cut and then **resumes** them. If every group stayed paused until it was resumed, there was
+//! one moment at which all groups were paused. Each transaction commits either entirely before or entirely after that
+//! moment.
 //!
 //! Each replica **pins** a snapshot of its state at the pause, and serves reads of the cut from it. `docs/backup.md`
 //! states what a backup guarantees. `docs/decisions/2026-11-28-backup-cut.md` gives the reasons.
@@ -38,7 +39,7 @@ pub struct CutPoint {
     pub time: ReplicatedTime,
 }
 
-/// A completed cut. No transaction lies on both sides of it.
+/// A completed cut. Each transaction is either completely included or completely excluded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cut {
     /// Id of the cut.
@@ -54,7 +55,7 @@ pub enum CutStep {
     Pause {
         /// Id of the cut.
         id: CutId,
-        /// Longest duration of the pause, in replicated time. After it, the pause ends by itself.
+        /// Longest duration of the pause, in replicated time. The pause then ends by itself.
         pause: Duration,
     },
     /// Resumes the group. The response is [`CutAnswer::Paused`] if the pause lasted until now, otherwise
@@ -160,7 +161,8 @@ pub struct CutIntent {
     pub becomes: Option<Versioned>,
 }
 
-/// State of a transaction in the home group's pinned snapshot. Another group's snapshot holds an intent of it.
+/// State of a transaction in the home group's pinned snapshot. It resolves the transaction's intents in the snapshots
+/// of other groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutVerdict {
     /// Committed before the cut.

@@ -61,8 +61,8 @@ pub enum RequestError {
         /// Number of in-sync replicas that the keyspace requires.
         need: u32,
     },
-    /// No majority of the group's voters answers this replica, so it neither knows nor can elect a primary. `raft` and
-    /// `paxos` only.
+    /// No majority of the group's voters answers this replica, so the replica knows no primary and cannot elect one.
+    /// `raft` and `paxos` only.
     NoMajority {
         /// The group.
         group: GroupId,
@@ -126,7 +126,7 @@ pub enum RequestError {
         /// What failed.
         reason: String,
     },
-    /// No replica with the group's listed data is left. Only an operator can start the group.
+    /// The data that the group's configuration lists is lost. Only an operator can start the group.
     NoDataLeft,
     /// The transaction was aborted. This attempt can never commit.
     Aborted {
@@ -135,8 +135,7 @@ pub enum RequestError {
         /// Reason for the abort.
         cause: AbortCause,
     },
-    /// Another transaction held a lock on the key for the longest time that a node lets a request wait. Nothing was
-    /// applied.
+    /// The request timed out while waiting for another transaction's lock on the key. Nothing was applied.
     Locked {
         /// The transaction that held the lock.
         by: TransactionId,

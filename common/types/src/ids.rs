@@ -50,7 +50,7 @@ id!(
     KeyspaceId, "k"
 );
 id!(
-    /// Increases with every change of primary and every restart of one. Replicas reject messages of older epochs.
+    /// Increases whenever the primary changes or restarts. Replicas reject messages of older epochs.
     Epoch, "e"
 );
 id!(

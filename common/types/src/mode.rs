@@ -120,7 +120,7 @@ impl Mode {
         }
     }
 
-    /// The level that receipts of writes name.
+    /// The consistency level stated in the receipt of a write.
     #[must_use]
     pub const fn level_of_writes(self) -> Level {
         match self.may_lose_writes() {
@@ -129,8 +129,8 @@ impl Mode {
         }
     }
 
-    /// Whether a failover can lose acknowledged writes. Only groups that lose none offer linearizable reads by default
-    /// and transactions.
+    /// Whether a failover can lose acknowledged writes. Only lossless modes offer transactions and default to
+    /// linearizable reads.
     #[must_use]
     pub const fn may_lose_writes(self) -> bool {
         matches!(self, Mode::Async)

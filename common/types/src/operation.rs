@@ -236,7 +236,7 @@ pub struct ChangesQuery {
     pub after: Option<Cursor>,
     /// Keys to report.
     pub selection: Selection,
-    /// Approximate limit in bytes. Entries are returned whole, and at least one if there is a change.
+    /// Approximate limit in bytes. Entries are never split. If there is a change, at least one entry is returned.
     pub max_bytes: u32,
     /// Time to wait for a change if there is none. Without a change, the response states up to which position nothing
     /// changed.
@@ -252,7 +252,7 @@ pub enum Operation {
     ///
     /// A request that is alone in the list waits for locks. Several requests are coalesced: each must behave as if it
     /// were sent alone, so none waits for another, and each has its own result. A request that finds a lock then fails
-    /// with [`RequestError::Locked`]. No key occurs twice in a longer list.
+    /// with [`RequestError::Locked`]. No key occurs twice among coalesced requests.
     Write(Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
     Outcome(IdempotencyKey),
@@ -313,7 +313,7 @@ pub struct GroupRequest<O = Operation> {
     pub map_version: MapVersion,
     /// Time left until the client's deadline.
     pub deadline: Duration,
-    /// What is asked.
+    /// The requested operation.
     pub operation: O,
 }
 
@@ -366,8 +366,8 @@ pub enum Answer {
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
     },
-    /// For [`Operation::Write`]: for each request, one outcome per write, or the error that prevented the request. The
-    /// error of a request that was alone in the list is the error of the whole operation instead.
+    /// For [`Operation::Write`]: for each request, one outcome per write, or the error that prevented the request. If
+    /// the list has only one request, its error fails the whole operation instead.
     Written(Vec<Result<Vec<WriteOutcome>, RequestError>>),
     /// For [`Operation::Outcome`].
     Outcome(RecordedOutcome),

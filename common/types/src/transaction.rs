@@ -5,8 +5,8 @@
 //! group's log.
 //!
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
-//! [`Vote`]. The **home group** prepares last, and its yes is the commit point. Afterwards each participant receives a
-//! [`Resolution`]. `docs/transactions.md` lists the preconditions and effects of each command.
+//! [`Vote`]. The **home group** prepares last, and its yes vote is the commit point. Afterwards each participant
+//! receives a [`Resolution`]. `docs/transactions.md` lists the preconditions and effects of each command.
 
 use crate::entry::LogPosition;
 use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence};
@@ -86,7 +86,7 @@ pub struct Participant {
 }
 
 impl Participant {
-    /// This group of this keyspace.
+    /// Creates a participant from its keyspace and group.
     #[must_use]
     pub fn new(keyspace: impl Into<KeyspaceId>, group: impl Into<GroupId>) -> Self {
         let (keyspace, group) = (keyspace.into(), group.into());
@@ -94,8 +94,8 @@ impl Participant {
     }
 }
 
-/// What a transaction read from a key. The combination of both fields never recurs. A deleted or expired value leaves a
-/// versioned tombstone for longer than any transaction can last.
+/// What a transaction read from a key. Once the key changes, it never returns to the same pair of version and value. A
+/// deleted or expired value leaves a versioned tombstone for longer than any transaction can last.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
@@ -146,7 +146,7 @@ pub struct KeyWrite {
 }
 
 impl KeyWrite {
-    /// This change of this key.
+    /// Creates a write from its key and mutation.
     #[must_use]
     pub fn new(key: impl Into<Bytes>, mutation: Mutation) -> Self {
         let key = key.into();
@@ -154,8 +154,8 @@ impl KeyWrite {
     }
 }
 
-/// The work of one group for a transaction. Written keys are locked exclusively, and all other keys are shared. A key
-/// that is both read and written is locked once, exclusively. The group takes all locks together or none.
+/// The work of one group for a transaction. Written keys are locked exclusively, and all other keys get shared locks. A
+/// key that is both read and written is locked once, exclusively. The group takes all locks together or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     /// Reads that must still be valid.
@@ -202,7 +202,7 @@ pub struct PrepareRequest {
 }
 
 impl PrepareRequest {
-    /// Whether the recipient is the home group. Its yes commits the transaction.
+    /// Whether the recipient is the home group. Its yes vote commits the transaction.
     #[must_use]
     pub fn decides(&self) -> bool {
         !self.votes.is_empty()
@@ -361,8 +361,7 @@ pub struct Decide {
     /// Id of the attempt. The group may never have received it.
     pub id: TransactionId,
     /// Fingerprint of the transaction, if the sender knows its contents. A sender that knows only the id sends `None`.
-    /// It can then have an abort recorded only if this group is responsible for the decision. See
-    /// `docs/transactions.md`.
+    /// With `None`, the group records an abort only if it is responsible for the decision. See `docs/transactions.md`.
     pub fingerprint: Option<Fingerprint>,
     /// Reason for the abort.
     pub cause: AbortCause,
@@ -420,8 +419,8 @@ pub enum TransactionState {
     /// The home group has no record of the transaction. Only the primary answers this, linearizably. The transaction
     /// may still be in flight.
     NotSeen,
-    /// There is no record, and the transaction is too old to create one. A participant that still holds it must abort
-    /// it. A client is told that the outcome has expired.
+    /// There is no record, and the transaction is too old for a new record. A participant that still holds the
+    /// transaction must abort it. A client is told that the outcome has expired.
     Expired,
 }
 
@@ -510,7 +509,7 @@ pub enum TransactionOperation {
     LookUp(TransactionId),
     /// Reads keys, linearizably. The response is [`TransactionAnswer::Observations`].
     Read {
-        /// Start of the transaction. The group rejects it if it is in the group's future or too long ago.
+        /// Start of the transaction. The group rejects a start time that is ahead of its replicated time or too old.
         begun_at_ms: u64,
         /// The newest position of this group that the client has seen.
         seen: Option<LogPosition>,

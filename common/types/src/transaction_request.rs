@@ -71,7 +71,7 @@ pub struct CommitRequest {
 /// [`RequestError`](crate::RequestError).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// What.
+    /// The outcome.
     pub outcome: CommitOutcome,
     /// One receipt per group. Together they cover all writes.
     pub receipts: Vec<Receipt>,
@@ -123,9 +123,9 @@ pub enum TransactionOutcome {
     Committed(Vec<CommittedPart>),
     /// Aborted, with the cause.
     Aborted(AbortCause),
-    /// A group has prepared it, and no decision was recorded at the time of the response.
+    /// A group has prepared the transaction, and no decision was recorded at the time of the response.
     Undecided,
-    /// No group had a record of it at the time of the response. It may still be in flight.
+    /// No group had a record of the transaction at the time of the response. It may still be in flight.
     NotSeen,
     /// The outcome has expired and is no longer stored.
     Expired,
@@ -170,6 +170,6 @@ pub struct ResolveRequest {
     pub id: TransactionId,
     /// Home group of the transaction.
     pub home: GroupId,
-    /// Commits the transaction instead. Allowed only if the home group, and with it the decision, was removed.
+    /// Commits the transaction instead. Allowed only if the decision was lost because the home group was removed.
     pub commit: bool,
 }

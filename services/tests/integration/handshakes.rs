@@ -287,7 +287,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
 
 /// Checks that an accepted client reaches only the client API.
 async fn reaches_only_the_client_api(world: &World, node: &Node) {
-    // The client's own `service_name` gives it no rights at the node.
+    // The client's own `service_name` gives the client no rights at the node.
     let client = world.authority.sign(INTRUDER, &[INTRUDER], Holds::Now);
     let config = TlsConfig {
         cert: Some(client.certificate),

@@ -1,5 +1,5 @@
-//! Readiness of routers and coordinators. It means that the next process may be stopped, and it depends only on the
-//! process itself.
+//! Readiness of routers and coordinators. Readiness tells a rolling restart that the next process may be stopped. It
+//! depends only on the process itself.
 
 use crate::support::{Service, World, probe, until};
 use bytes::Bytes;

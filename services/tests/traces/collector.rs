@@ -59,8 +59,7 @@ impl Seen {
     }
 }
 
-/// A relay of third-party collectors. It shows that they understand the exported spans, because it forwards them
-/// unchanged.
+/// A relay of third-party collectors. Spans that pass through unchanged prove that these collectors understand them.
 pub struct Between {
     process: Child,
     address: String,

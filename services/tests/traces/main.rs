@@ -260,8 +260,8 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     assert!(done.unwrap().outcome.is_ok());
     until("two backups have traced every step", || {
         let spans = collector.trace(id);
-        // The trace may also contain the replication of the home group's forget. Therefore only the spans of these
-        // steps count.
+        // The trace may also contain the replication of the home group's `Forget` command. Therefore only the spans of
+        // these steps count.
         let on_backups = |step| {
             let steps = all(&spans, NODE, step);
             steps.iter().any(|write| appends(&spans, write).len() == 2)

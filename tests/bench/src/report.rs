@@ -11,7 +11,6 @@ pub(crate) enum Bar {
     AtMost(f64),
 }
 
-/// A measured value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) name: String,

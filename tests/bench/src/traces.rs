@@ -2,9 +2,9 @@
 //! ratios.
 //!
 //! A process can initialise tracing only once. Each variant therefore has its own process and cluster, and waits while
-//! another variant is measured. The variants take turns, and each round starts with another one. The results are
-//! compared to the first variant in the same round. The second variant is identical to the first one, so the difference
-//! between them is noise.
+//! another variant is measured. The variants take turns, and each round starts with a different variant. The results
+//! are compared to the first variant in the same round. The second variant is identical to the first one, so the
+//! difference between them is noise.
 //!
 //! Spans are sent to a collector in this process, which only counts them.
 

@@ -234,7 +234,6 @@ async fn epochs(cluster: &Cluster, keyspaces: &[String]) -> Result<BTreeMap<Grou
     Ok(ours.map(|group| (group.id, group.epoch.0)).collect())
 }
 
-/// All clients of the load.
 struct LoadClients {
     clients: JoinSet<ClientRecords>,
     tellers: JoinSet<BankRecords>,
@@ -248,7 +247,7 @@ impl LoadClients {
             tellers: JoinSet::new(),
             appenders: JoinSet::new(),
         };
-        // Use two connections. Each prefers another router.
+        // Use two connections. Each prefers a different router.
         let connections = [cluster.connect(1, DEADLINE).await?, cluster.connect(0, DEADLINE).await?];
         let mut number = 0;
         for ground in &grounds.all {

@@ -609,7 +609,7 @@ fn machine_drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
 
 fn rollout(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::RollOut, FaultTarget::Nodes, ms(1_000), ms(14_000));
-    // The run executes faults one after another. This one therefore starts only after all nodes were replaced.
+    // The run executes faults one after another. This fault therefore starts only after all nodes were replaced.
     plan.events.push(Event {
         at: about(rng, ms(4_000)),
         target: FaultTarget::Router,

@@ -4,7 +4,7 @@
 //! - A new primary commits inherited entries only together with its own no-op (rule 3).
 //! - A primary that has stopped leading an epoch never leads it again (rule 4).
 //! - A version belongs to one configuration. Within an epoch, successive configurations differ by one voter. The next
-//!   change waits until the no-op that followed the last one is committed (rules 5 and 6).
+//!   change waits until the no-op that followed the previous change is committed (rules 5 and 6).
 
 use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
 use fulcrum_replication::Status;

@@ -576,7 +576,7 @@ impl Lane {
         LaneAction::Done(outcome)
     }
 
-    /// Starts a new session, after the history that the old one has seen was lost.
+    /// Starts a new session after a failover has lost history that the old session had seen.
     fn new_session(&mut self) {
         let log = ClientLog::new(self.names.session());
         self.finished.push(std::mem::replace(&mut self.log, log));

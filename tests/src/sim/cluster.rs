@@ -56,7 +56,8 @@ impl World {
         let configuration = self.newest_configuration(group);
         let led = configuration.primary.and_then(|node| self.status(group, node));
         let ready = led.is_some_and(|s| s.role == Role::Primary && s.ready && s.version == configuration.version);
-        // In a voting group, the last change of the voters survives the primary only if the others know it.
+        // In a voting group, the last change of the voters survives the primary only if the other voters know the
+        // change.
         let mut replicas = configuration
             .replicas
             .iter()

@@ -2,7 +2,7 @@
 //!
 //! A router combines the writes of one client. Here, the writes come from different clients, which is a harder test for
 //! the node. If the node rejects the combined request, the writes are sent separately where a router would do so. Only
-//! some plans use this, so that the kept seeds keep their meaning.
+//! some plans use this, so that the regression seeds still reproduce their bugs.
 
 use super::host::Caller;
 use super::time::MS;

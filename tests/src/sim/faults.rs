@@ -19,7 +19,7 @@ pub enum Fault {
     Split,
     /// A node can send but not receive, or receive but not send.
     OneWay,
-    /// Two nodes cannot communicate with each other, but with all others.
+    /// Two nodes cannot communicate with each other, but both reach all other nodes.
     Link,
     /// The whole network loses, duplicates and delays many messages.
     Storm,
@@ -37,8 +37,8 @@ pub enum Fault {
     MetadataPartition,
     /// An operator requests a hand-over from a primary.
     HandOver,
-    /// A node receives a request to stop. It hands over, leaves the in-sync sets, stops and restarts later.
-    /// It is not in [`Fault::ALL`], so that existing seeds keep their meaning. See [`super::plan::Plan::drains`].
+    /// A node receives a request to stop. It hands over, leaves the in-sync sets, stops and restarts later. It is not
+    /// in [`Fault::ALL`], so that existing seeds produce the same runs. See [`super::plan::Plan::drains`].
     Drain,
 }
 

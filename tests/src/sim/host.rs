@@ -164,7 +164,8 @@ impl Host {
         id
     }
 
-    /// Loses the disk. In half of the cases, an older copy replaces it, if the disk version can reveal that.
+    /// Loses the disk. In half of the cases, an older copy replaces the disk, provided that the disk version reveals
+    /// the rollback.
     pub fn lose_disk(&mut self, at: Time) {
         let version = self.disk_version;
         // The copy may contain a version that the metadata store did not have yet.

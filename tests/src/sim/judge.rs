@@ -142,9 +142,9 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     Ok(report.lost.len() as u64)
 }
 
-/// Returns whether the position of the violating read survived.
-/// A staleness bound refers to the history of the replica that answered. In `async` that history may be lost later, so
-/// a write that it lacked does not violate the bound.
+/// Returns whether the position of the violating read survived. A staleness bound refers to the history of the replica
+/// that answered. In `async` that history may be lost later, so a write missing from that history does not violate the
+/// bound.
 fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, SurvivingLog>) -> bool {
     let read = violation
         .operations

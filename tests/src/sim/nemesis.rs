@@ -140,7 +140,7 @@ impl World {
         }
         if self.nemesis.percent(50) {
             // The machine reboots, so its monotonic clock starts again. The last readings of the previous incarnation
-            // may be far ahead of it, or close enough to look current.
+            // may be far ahead of the new clock, or close enough to look current.
             let behind = self.nemesis.skewed(0, 1_000 * SEC);
             host.clock.reboot(self.now, behind);
         }

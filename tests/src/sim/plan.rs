@@ -86,8 +86,8 @@ pub struct PlanOptions {
 }
 
 impl PlanOptions {
-    /// Returns the prefix of kept seeds that run with these settings: `t` with transactions, otherwise `r` for `raft`,
-    /// `p` for `paxos`, and none for the usual plans.
+    /// Returns the prefix of regression seeds that run with these settings: `t` with transactions, otherwise `r` for
+    /// `raft`, `p` for `paxos`, and none for the usual plans.
     #[must_use]
     pub fn seed_prefix(self) -> &'static str {
         match self.mode {
@@ -167,7 +167,7 @@ pub struct Plan {
     /// be accepted as correct.
     pub odd_clocks: Vec<NodeId>,
     /// All wall clocks jump together, by hours, and are corrected when all faults end. Clients receive ids that follow
-    /// the groups' time, as from real servers. Only tests enable this, so that existing seeds keep their meaning.
+    /// the groups' time, as from real servers. Only tests enable this, so that existing seeds produce the same runs.
     pub clock_steps: bool,
     /// Quality of the network in the safety phase.
     pub quality: Quality,
@@ -179,7 +179,7 @@ pub struct Plan {
     pub load: Load,
     /// Whether writes are coalesced.
     pub coalesces_writes: bool,
-    /// Watches of each group. Only tests enable them, so that existing seeds keep their meaning.
+    /// Watches of each group. Only tests enable them, so that existing seeds produce the same runs.
     pub watchers: u64,
     /// Faults that can occur.
     pub faults: Vec<Fault>,
@@ -251,11 +251,11 @@ impl Plan {
             manners: manners(&mut rng, profile, heartbeat),
             disk: disk(&mut rng),
             load: load(&mut rng, &options),
-            // No kept seed matches this condition.
+            // No regression seed matches this condition.
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
             faults: faults(&mut rng, profile),
-            // No kept seed matches this condition.
+            // No regression seed matches this condition.
             drains: seed % 11 == 6 && profile != Profile::Calm,
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
@@ -300,7 +300,7 @@ impl Plan {
     }
 }
 
-/// Returns the mode of seeds with voting groups. No kept seed matches these conditions.
+/// Returns the mode of seeds with voting groups. No regression seed matches these conditions.
 fn voting_mode(seed: u64) -> Option<Mode> {
     match seed % 18 {
         10 | 11 => Some(Mode::Raft),

@@ -86,7 +86,6 @@ impl World {
         self.hand_in(to, caller, request);
     }
 
-    /// Delivers a response.
     pub(super) fn reply(&mut self, from: NodeId, caller: Caller, result: &Result<Answered, RequestError>) {
         match caller {
             Caller::Lane(caller) => self.reply_to_lane(from, caller, result),

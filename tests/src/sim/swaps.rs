@@ -194,8 +194,8 @@ impl World {
         self.deliver(node, Event::Configuration { group, configuration });
     }
 
-    /// Handles a request whether another node has a lease. In the simulation, a node loses its lease as soon as it is
-    /// down.
+    /// Answers a query about whether another node has a lease. In the simulation, a node loses its lease as soon as it
+    /// is down.
     pub(super) fn check_lease(&mut self, node: NodeId, group: GroupId, of: NodeId) {
         let (reaches, hears) = self.connection(node);
         let answered = reaches && hears && self.now >= self.metadata.outage_until;

@@ -52,8 +52,8 @@ impl World {
     /// Checks that voting groups need no metadata store. All other faults have ended. Without the store, all replicas
     /// must become voters. Then a primary crashes, and its groups must elect another one.
     ///
-    /// Only the store can begin a group, so the check skips groups that no replica has begun. It also skips groups with
-    /// one replica.
+    /// Only the store can start a group's first epoch, so the check skips groups that have never started. It also skips
+    /// groups with one replica.
     pub(super) fn fail_over_without_store(&mut self) {
         let is_tested = |plan: &&GroupPlan| {
             let is_voting = self.plan.mode_of(plan.group).is_voting();

@@ -212,7 +212,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Checks that no write without effect was received.
+    /// Checks that the watch received no change for a write that had no effect.
     fn nothing_invented(&self, evidence: &Evidence) -> Result<(), String> {
         let void = evidence
             .history

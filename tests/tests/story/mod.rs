@@ -3,7 +3,7 @@
 //!
 //! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends it.
 //! `UPDATE_GOLDEN=1` rewrites the output. Review the difference before you commit it. The keys `x`, `y` and `z` are in
-//! different groups, in two keyspaces. Each group has another primary.
+//! different groups, in two keyspaces. Each group has a different primary.
 //!
 //! | command | effect |
 //! | --- | --- |
@@ -72,7 +72,7 @@ struct Story {
 type CommandOutput = Result<Vec<String>, String>;
 
 /// Starts a cluster without random faults: three nodes, two coordinators, and three groups in two keyspaces. Each group
-/// has another primary.
+/// has a different primary.
 fn world(planted: PlantedBug) -> World {
     let choice = PlanOptions {
         mode: Some(Mode::Sync),

@@ -4,7 +4,6 @@
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-/// Parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Arguments {
     pub(crate) includes: Vec<PathBuf>,
@@ -19,7 +18,7 @@ type ArgumentError = String;
 
 impl Arguments {
     /// Parses a command line without the program's name. Unknown flags are an error, because ignoring them could
-    /// produce other code than `protoc` does.
+    /// produce different code than `protoc` does.
     pub(crate) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, ArgumentError> {
         let mut parsed = Self::default();
         let mut words = words.into_iter();

@@ -20,7 +20,6 @@ use super::wait::until;
 const FILE: &str = "processes.json";
 const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The started processes of a cluster.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Ledger {
     #[serde(skip)]
@@ -29,7 +28,6 @@ pub(crate) struct Ledger {
     pub(crate) started: Vec<Started>,
 }
 
-/// A started process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Started {
     pub(crate) name: String,
@@ -94,7 +92,7 @@ impl Ledger {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Its own process group, so that Ctrl-C does not stop the cluster.
+            // Use a separate process group, so that Ctrl-C does not stop the cluster.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", program.display()))?;
@@ -162,7 +160,7 @@ struct Seen {
 
 impl Seen {
     /// The start time of a new process, or 0 if it has already ended. Waits until `/proc` shows the new program,
-    /// because the child runs a copy of this one first.
+    /// because the child is a copy of this process until it calls `exec`.
     fn settled(pid: i32, program: &Path) -> u64 {
         let settled = until(SETTLED_WITHIN, || match Seen::of(pid).filter(|seen| !seen.has_ended) {
             Some(seen) => (seen.program.as_deref() == Some(program)).then_some(seen.ticks),

@@ -34,7 +34,6 @@ impl Default for Plan {
     }
 }
 
-/// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {

@@ -118,8 +118,8 @@ impl Compose {
         succeeds(&mut self.command(words))
     }
 
-    /// The health of the containers by service, such as `healthy`. The state, such as `running`, for a container
-    /// without a health check.
+    /// The health of the containers by service, such as `healthy`. A container without a health check reports its state
+    /// instead, such as `running`.
     fn health(&self) -> Result<BTreeMap<String, String>> {
         let label = format!("label=com.docker.compose.project={PROJECT}");
         let ids = process::output_of(&mut docker(&["ps", "--all", "--quiet", "--filter", &label]))?;

@@ -204,7 +204,7 @@ impl Clients<'_> {
         Ok(())
     }
 
-    /// Waits until all clients but the watch have ended. Dropping the watch ends it.
+    /// Waits until all clients but the watch have ended. The watch ends when it is dropped.
     fn wait(mut self) -> Result<()> {
         let all = self.running.len();
         let ended = until(LOAD_TIMEOUT, || {

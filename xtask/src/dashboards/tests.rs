@@ -34,8 +34,8 @@ fn metrics(text: &str) -> BTreeSet<&str> {
 }
 
 /// The names that the services can register. A source file may build them from a prefix (`"fulcrum_router_{name}"`) and
-/// its other string literals. Some combinations are no metrics, so the check can miss an error, but it reports no false
-/// one.
+/// its other string literals. Some combinations are not real metrics, so the check can miss an error, but has no false
+/// positives.
 fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let services = tree

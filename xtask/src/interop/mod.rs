@@ -175,7 +175,7 @@ pub(crate) fn run(args: &InteropArgs) -> Result<u8> {
 
 /// The environment of the clients.
 struct Stage {
-    /// The first field, so that it is dropped before the cluster whose etcd it uses.
+    /// This field comes first, so that the secured cluster stops before the cluster that provides its etcd.
     secured: Secured,
     cluster: Cluster,
     folder: PathBuf,

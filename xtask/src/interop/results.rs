@@ -70,7 +70,6 @@ impl Results {
         &mut cells[column]
     }
 
-    /// Formats the table.
     pub(super) fn table(&self) -> String {
         let width = self.features.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         let mut text = format!("  {:width$}", "");

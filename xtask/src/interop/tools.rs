@@ -18,7 +18,6 @@ pub(super) enum Tool {
     Node,
 }
 
-/// The installed tools.
 pub(super) struct Tools {
     /// The interpreter of the environment. Empty if no part needs Python.
     python: PathBuf,

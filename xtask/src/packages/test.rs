@@ -98,7 +98,7 @@ fn check(case: &Case<'_>, debian: &Path, system: &Path) -> Result<u8> {
     Ok(0)
 }
 
-/// Checks the manual pages and units with tools of this machine, because the minimal system has neither.
+/// Checks the manual pages and units with tools of this machine, because the minimal system lacks these tools.
 fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
     if on_path("man").is_some() {
         let pages = system.join(case.prefix.trim_start_matches('/')).join("share/man");

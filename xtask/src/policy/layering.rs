@@ -2,8 +2,8 @@
 //!
 //! The result of a pure crate depends only on its arguments. No crate in its tree of normal dependencies may bring a
 //! runtime, a transport, a clock, randomness or I/O. The standard library is in no manifest, so `clippy.toml` in each
-//! pure crate forbids the items of `std` that do. This module checks that these files exist and agree. Dev-dependencies
-//! are not checked.
+//! pure crate forbids the corresponding items of `std`. This module checks that these files exist and agree.
+//! Dev-dependencies are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,7 +12,6 @@ use anyhow::{Context, Result};
 
 use crate::workspace::{Metadata, Package};
 
-/// The pure crates.
 const PURE: [&str; 4] = [
     "fulcrum-types",
     "fulcrum-replication",

@@ -49,7 +49,6 @@ pub(crate) struct Outcome {
     pub(crate) notes: Vec<String>,
 }
 
-/// Runs all checks.
 pub(crate) fn check(root: &Path, metadata: &Metadata) -> Result<Outcome> {
     let text = std::fs::read_to_string(root.join("deny.toml")).context("cannot read deny.toml")?;
     let policy: Policy = toml::from_str(&text).context("cannot parse deny.toml")?;

@@ -3,9 +3,9 @@
 //! This finds methods, messages, fields and enumeration values that a change of the protocol buffers removed. `cargo
 //! xtask interop guides` runs the code of the guides, but needs Python and Node.
 //!
-//! The rule checks a word in a code block if it stands where a name of the API can stand: after a dot, before a colon
-//! or an equals sign, or in capital letters with an underscore. The word must be a name in the protocol buffers, or a
-//! known word of another library.
+//! The rule checks a word in a code block if it appears where an API name can appear: after a dot, before a colon or an
+//! equals sign, or in capital letters with an underscore. The word must be a name in the protocol buffers, or a known
+//! word of another library.
 
 use std::collections::BTreeSet;
 
@@ -123,7 +123,7 @@ fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     run.flat_map(|fence| fence.lines)
 }
 
-/// The words of a line that stand where a name of the API can stand.
+/// The words of a line that appear where an API name can appear.
 fn words(line: &str) -> Vec<String> {
     let is_part = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let mut found = Vec::new();

@@ -39,7 +39,6 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Runs all rules.
 pub(crate) fn check(tree: &Tree) -> Vec<String> {
     let rules = [
         rules::module_docs,

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time from the loss of the majority until requests fail with the reason.
 const KNOWN_WITHIN: Duration = Duration::from_secs(8);
-/// Maximum duration of a request after that.
+/// Maximum duration of a request once the group has noticed the loss.
 const FAILS_WITHIN: Duration = Duration::from_secs(3);
 
 async fn group(client: &Client) -> GroupStatus {
@@ -109,7 +109,7 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
 
 #[tokio::test]
 async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
-    // With a shorter lease, living nodes can lose it on a busy machine.
+    // With a shorter lease, live nodes could lose their lease on a busy machine.
     let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(8)).await;
     let users = client.keyspace("users");
     let primary = group(&client).await.primary.unwrap();

@@ -98,7 +98,7 @@ impl ClusterView {
             table,
             _following: AbortOnDropHandle::new(following),
         };
-        // Tests use it to find the node that they crash.
+        // Tests use the primaries to find the node that they crash.
         while !cluster_view.knows_all_primaries() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -361,7 +361,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
         let (gate, commit) = held_before_the_decision(&cluster_view, &request).await;
         let reported = world.transactions.outcome(asked(false)).await.unwrap();
         // The home group does not know the transaction yet. Without the first written key, all groups are asked, and
-        // the participants know it.
+        // the participants know the transaction.
         let expected = match knows {
             true => TransactionOutcome::NotSeen,
             false => TransactionOutcome::Undecided,

@@ -23,7 +23,6 @@ use std::path::{Path, PathBuf};
 /// Maximum number of differences that are listed individually.
 const NAMED: usize = 20;
 
-/// Result of the comparison.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Differences {
     /// Number of keys that agree.
@@ -101,7 +100,7 @@ impl Differences {
 /// Compares a keyspace with its backup.
 ///
 /// The restore skips records that had expired when it began (`began_ms`). If the keyspace has such a key, the key
-/// counts as an additional one.
+/// counts as one that only the keyspace has.
 pub(super) async fn compare(
     folder: &Path,
     entry: &KeyspaceEntry,

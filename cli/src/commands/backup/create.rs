@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 /// Maximum number of cuts, including the first.
 const TRIES: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
-/// Range of the random part of the pause. It is many times longer than making a cut takes.
+/// Range of the random part of the pause. It is much longer than the time needed to make a cut.
 const PAUSE_SPREAD_MS: u64 = 2_000;
 /// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
 const KEEP_EVERY: Duration = Duration::from_secs(15);

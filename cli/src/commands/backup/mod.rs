@@ -60,7 +60,6 @@ fn print_summary(
     Ok(Exit::Ok)
 }
 
-/// Summarizes a backup as JSON.
 fn as_json(manifest: &Manifest) -> Value {
     let keyspaces = manifest.keyspaces.iter().map(|keyspace| {
         json!({

@@ -111,7 +111,6 @@ impl Measurements {
     }
 }
 
-/// A benchmark client.
 pub(super) struct BenchWorker {
     plan: Arc<BenchPlan>,
     keyspace: Keyspace,

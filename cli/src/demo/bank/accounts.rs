@@ -18,14 +18,12 @@ const OF_A_GROUP: usize = 2;
 /// Number of account names to try. It is large enough that every group gets its accounts.
 const NAMES: u64 = 10_000;
 
-/// An account.
 pub(super) struct Account {
     pub(super) keyspace: &'static str,
     pub(super) key: Bytes,
     place: TransactionKey,
 }
 
-/// All accounts.
 pub(super) struct Accounts {
     all: Vec<Account>,
     groups: BTreeMap<GroupId, usize>,

@@ -112,7 +112,6 @@ fn balance(value: &Bytes) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// A transfer to make.
 #[derive(Clone, Copy)]
 struct Transfer {
     from: usize,

@@ -11,7 +11,7 @@
 //! - No transaction stays in doubt for long after the load ends. The demo asks the cluster for pending transactions.
 //!
 //! The crashes come at fixed times, not at chosen steps of a commit. The tests in `cli/local-cluster/tests` and the
-//! simulation cover those.
+//! simulation cover the individual steps.
 
 mod accounts;
 mod clients;

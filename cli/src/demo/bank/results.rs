@@ -10,7 +10,6 @@ use fulcrum_checker::bank::Report;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// All results of the bank.
 pub(in crate::demo) struct BankResults {
     pub(super) accounts: usize,
     pub(super) groups: usize,

@@ -167,7 +167,8 @@ impl<'a> Judge<'a> {
         Some(format!("shows no balance of {}", self.ledger.name(missing)))
     }
 
-    /// Marks transfers as known if the statement cannot be explained without them. They happened before its end.
+    /// Marks transfers as known if the statement cannot be explained without them. These transfers happened before the
+    /// statement ended.
     fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
         for &n in chosen {
             let others: Vec<Move> = moves

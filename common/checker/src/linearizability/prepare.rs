@@ -100,8 +100,8 @@ struct Evidence {
 
 impl Evidence {
     /// Collects the evidence from all operations that took effect, and from writes with an unknown outcome that other
-    /// operations need. A valid order stays valid without the unknown writes that no operation needs. Their
-    /// own requirements are therefore ignored.
+    /// operations need. A valid order stays valid without the unknown writes that no operation needs. The requirements
+    /// of those writes are therefore ignored.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));
         loop {
@@ -167,8 +167,8 @@ impl Evidence {
     }
 }
 
-/// Assigns versions to writes that lack one. If only one such write can have produced a value, it gets the version that
-/// was read with this value.
+/// Assigns versions to writes whose version is unknown. If only one such write can have produced a value, the write
+/// gets the version that a read returned with this value.
 fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
     let mut reported: BTreeSet<Index> = BTreeSet::new();
     let mut open: BTreeMap<ValueId, Vec<usize>> = BTreeMap::new();

@@ -3,8 +3,8 @@
 //! The search visits the starts and ends of operations in order of time. A configuration describes one way in which the
 //! operations so far can have taken effect. It contains the state of the register and the open operations that have
 //! already taken effect. When an operation ends, it must have taken effect. The search then extends every configuration
-//! in which it has not: it tries all orders of open operations that end with this one. If no configuration remains, no
-//! order explains the history.
+//! that still lacks the operation. It tries all orders of open operations in which this operation comes last. If no
+//! configuration remains, no order explains the history.
 //!
 //! Six rules keep the sets small, usually at one configuration. None of them changes the verdict:
 //!
@@ -13,12 +13,12 @@
 //!   impossible.
 //! - Of several identical writes with unknown outcomes, the earliest goes first.
 //! - A write with an unknown outcome and an unknown version takes effect only immediately before an operation that is
-//!   impossible without it. If no operation up to the next write needs it, it can be left out, because versions only
-//!   have to increase. Otherwise, it can wait until the first operation that needs it.
+//!   impossible without it. If no operation up to the next write needs the unknown write, the search omits it, because
+//!   versions only have to increase. Otherwise, the write can wait until the first operation that needs it.
 //! - A configuration is dropped if it makes an open operation impossible, because that operation saw a version that has
 //!   already been replaced.
-//! - A configuration is dropped if another one with the same state has used no additional writes with unknown outcomes
-//!   and has completed at least the same reads. The other one can then do everything that this one can.
+//! - A configuration is dropped if another configuration dominates it. The dominating configuration has the same state,
+//!   has used no additional writes with unknown outcomes, and has completed at least the same reads.
 
 use super::prepare::{Op, Prepared};
 use super::register::{Action, State, Step};
@@ -285,8 +285,8 @@ fn insert(sorted: &mut Vec<u32>, op: u32) {
     }
 }
 
-/// Removes configurations that are dominated by another one with the same state. The other one has used no additional
-/// writes with unknown outcomes, and has completed at least the same reads.
+/// Removes configurations that are dominated by another one with the same state. A dominating configuration has used no
+/// additional writes with unknown outcomes, and has completed at least the same reads.
 fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Configuration> {
     if configurations.len() < 2 {
         return configurations;

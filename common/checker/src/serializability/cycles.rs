@@ -7,8 +7,8 @@
 //!
 //! The graph needs no edges for real time. If a cycle has two real-time edges, one of them can always be avoided: if a
 //! ended before b began, and c ended before d began, then a ended before d began, or c ended before b began. A cycle
-//! that needs real time therefore needs only one such edge. It leads from a transaction that ended to one that began
-//! later but must precede it.
+//! that needs real time therefore needs only one such edge. This edge leads from a to b, where a ended before b began,
+//! but the dependencies order b before a.
 
 use super::anomaly::Anomaly;
 use super::graph::{Edge, Graph, Kind, Tangles};
@@ -33,8 +33,7 @@ pub(super) struct Cycle {
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) cycles: Vec<Cycle>,
-    /// Number of further real-time violations. Each is a transaction that ended before another one began that must
-    /// precede it.
+    /// Number of further real-time violations. In each, a ended before b began, but the dependencies order b before a.
     pub(super) more_late: usize,
 }
 
@@ -107,7 +106,7 @@ impl<'a> CycleSearch<'a> {
         edges.filter(inside).collect()
     }
 
-    /// Returns a short cycle through some node of a component. Every node of it is on a cycle.
+    /// Returns a short cycle through some node of a component. Every node of a component is on a cycle.
     fn short(&mut self, tangles: &Tangles, members: &[usize], kinds: u8) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for &start in members.iter().take(STARTS) {
@@ -212,9 +211,9 @@ impl<'a> CycleSearch<'a> {
     }
 }
 
-/// Returns the first simple cycle within a closed path. A shortest path visits a node twice only if it enters it by an
-/// rw edge the first time, and by another edge the second time. The loop in between therefore has no adjacent rw edges
-/// either.
+/// Returns the first simple cycle within a closed path. A shortest path visits a node twice only if it enters the node
+/// by an rw edge the first time, and by another edge the second time. The loop in between therefore has no adjacent rw
+/// edges either.
 fn simple(way: Vec<Edge>) -> Vec<Edge> {
     for end in 0..way.len() {
         let begin = way[..=end].iter().position(|e| e.from == way[end].to);
@@ -260,7 +259,7 @@ fn joined(edges: &[Edge]) -> Vec<Edge> {
     joined
 }
 
-/// Finds each transaction that ended before another one began that must precede it.
+/// Finds real-time violations: transaction a ended before b began, but the dependencies order b before a.
 fn against_real_time(
     graph: &Graph,
     transactions: &[Transaction],

@@ -98,7 +98,6 @@ impl Graph {
         found.ok().map(|at| out[at])
     }
 
-    /// Returns the graph with all edges reversed.
     pub(super) fn reversed(&self) -> Graph {
         let turn = |edge: &Edge| Edge {
             from: edge.to,

@@ -5,7 +5,7 @@ use super::super::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
 use super::{Keys, count, find, revision_of};
 use std::collections::BTreeMap;
 
-/// All keys of a cluster without a lease, as of one revision.
+/// All keys of a cluster that are not attached to a lease, as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StoreCopy {
     pub(super) revision: Revision,

@@ -6,8 +6,8 @@
 //!
 //! A group's configuration can change only after all members of its in-sync set have reported. One of them may know a
 //! newer configuration. Without its report, a node with an old copy could take over a group that has had failovers
-//! since. Groups in `raft` and `paxos` need no such protection once they have a primary. They elect it by votes, and the
-//! store holds only a copy of their configuration.
+//! since. Groups in `raft` and `paxos` need no such protection once they have a primary. They elect the primary by
+//! votes, and the store holds only a copy of their configuration.
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 

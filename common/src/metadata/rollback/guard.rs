@@ -207,8 +207,8 @@ impl Shared {
         contradiction.or(witness)
     }
 
-    /// Whether the store belongs to another cluster with the same name. An empty store counts as one while the process
-    /// starts, because the configured address may be wrong.
+    /// Whether the store belongs to another cluster with the same name. An empty store counts as another cluster's
+    /// store while the process starts, because the configured address may be wrong.
     fn is_other_cluster(&self, known: &StoreCopy, listing: &Listing, saved: Option<&Saved>) -> bool {
         let key = self.keys.cluster_instance();
         let Some(own) = known.get(&key) else { return false };
@@ -265,8 +265,8 @@ impl Shared {
         Checked::Current(listing)
     }
 
-    /// Replaces this process's copy with the current state during a rollback. The process needs it if the store is
-    /// restored once more.
+    /// Replaces this process's copy with the current state during a rollback. The process needs this state if the store
+    /// is restored once more.
     fn adopt(&self, current: StoreCopy) {
         let mut claim = lock(&self.claim);
         if let Some(found) = current.get(claim.key()) {
@@ -323,8 +323,8 @@ impl Shared {
         Compare::new(self.keys.mark(), Revision::ABSENT)
     }
 
-    /// Returns a watch that ends with an error after 1 s. The caller then reads again, and this process retries to mark
-    /// the store.
+    /// Returns a watch that ends with an error after 1 s. The caller then reads again, and this process tries again to
+    /// mark the store.
     fn look_again(rollback: Arc<Rollback>) -> WatchStream {
         let end = async move {
             tokio::time::sleep(LOOK_EVERY).await;

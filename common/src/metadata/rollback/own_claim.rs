@@ -51,7 +51,8 @@ impl OwnClaim {
         found
     }
 
-    /// Replaces the expected revision of the claim with the one in the store. Returns other comparisons unchanged.
+    /// Replaces the expected revision of the claim with the claim's revision in the store. Returns other comparisons
+    /// unchanged.
     pub(super) fn compare(&self, mut compare: Compare) -> Compare {
         if let Some(seen) = &self.seen
             && compare.key == self.key

@@ -26,7 +26,7 @@ pub(super) struct Mark {
     parts: usize,
     /// The store's revision when the copy was saved.
     pub(super) base: u64,
-    /// The revision that callers see for `base`. It is at least as high as any that they have seen.
+    /// The revision that callers see for `base`. No caller has seen a higher revision.
     pub(super) shown: u64,
     /// The proof of the rollback.
     pub(super) reason: String,
@@ -38,7 +38,7 @@ impl Mark {
         Revision(self.shown + stored.0.saturating_sub(self.base))
     }
 
-    /// Whether a change or report is newer than the saved copy. The copy includes older ones.
+    /// Whether a change or report is newer than the saved copy. The copy already includes older changes and reports.
     pub(super) fn covers(&self, found: &KeyValue) -> bool {
         found.mod_revision.0 > self.base
     }
@@ -137,7 +137,7 @@ pub(super) async fn save(
             && at == 0
         {
             // The mark must not refer to deleted parts. `remove_leftovers` deletes the first part before the others, so
-            // it is sufficient to check that one.
+            // it is sufficient to check the first part.
             let mod_revision = revision;
             unchanged.push(Compare { key, mod_revision });
         }
@@ -168,7 +168,6 @@ pub(super) async fn remove_leftovers(store: &dyn Metadata, keys: &Keys) -> Resul
     Ok(())
 }
 
-/// Deletes all keys with a prefix.
 pub(super) async fn remove(store: &dyn Metadata, prefix: &str) -> Result<(), MetadataError> {
     for KeyValue { key, .. } in store.list(prefix).await?.entries {
         store.txn(Vec::new(), vec![Op::Delete { key }]).await?;

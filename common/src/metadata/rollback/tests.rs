@@ -400,7 +400,7 @@ async fn a_node_with_an_old_copy_cannot_take_over_before_the_other_members_repor
     let (group, _) = first.group("late").await;
     kept_epoch(old.path(), group, 1).await;
     drop(first);
-    // Wait until its background tasks have ended.
+    // Wait until the node's background tasks have ended.
     tokio::time::sleep(Duration::from_millis(50)).await;
     second.take_over("late", 2, &[2]).await.unwrap();
     kept_epoch(new.path(), group, 2).await;

@@ -56,7 +56,7 @@ fn sample() -> WriteRequest {
     )
 }
 
-/// One write request, and several of which every second has an idempotency key.
+/// A single write request, and a list in which every second request has an idempotency key.
 fn writes() -> [Command; 2] {
     let WriteRequest { idempotency, ops, .. } = sample();
     let one = |(number, op): (usize, WriteOp)| WriteRequest::new(idempotency.filter(|_| number % 2 == 0), vec![op]);

@@ -22,7 +22,7 @@ use std::time::Duration;
 const NODES: u32 = 3;
 const GROUPS: u32 = 8;
 /// Number of account pairs per caller. With a single pair, each transfer would conflict with the previous one of the
-/// same caller. Its locks are released only shortly after the client has received the response.
+/// same caller. A transfer's locks are released only shortly after the client has received the response.
 const PAIRS_EACH: usize = 16;
 
 pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {

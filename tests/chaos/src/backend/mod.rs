@@ -285,7 +285,7 @@ pub trait Backend: Send {
     /// Sets the failpoints of a node, one per line. An empty text disables all.
     async fn set_failpoints(&mut self, node: NodeId, lines: &str) -> Result<()>;
 
-    /// Returns the status of its failpoints that a node reports.
+    /// Returns the failpoint status that a node reports.
     async fn failpoints(&mut self, node: NodeId) -> Result<String>;
 
     /// Returns all links that are blocked or delayed.

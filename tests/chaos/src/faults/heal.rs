@@ -1,7 +1,7 @@
 //! Removes all faults at once: before a run, after the last run, and after Ctrl-C.
 //!
-//! It observes the cluster instead of relying on records, so it can be called at any time and repeatedly. A run must
-//! not start while a fault is left, because it would measure the faults of the previous run.
+//! This module observes the cluster instead of relying on records, so it can be called at any time and repeatedly. A
+//! run must not start while a fault is left, because it would measure the faults of the previous run.
 
 use super::LOOK_EVERY;
 use crate::backend::{Ability, Backend, Condition, Link, Member, Signal};
@@ -39,7 +39,6 @@ async fn all_within(backend: &mut dyn Backend, within: Duration) -> Result<()> {
     }
 }
 
-/// The faults that are present.
 #[derive(Default)]
 struct PresentFaults {
     partitions: Vec<Link>,
@@ -50,7 +49,7 @@ struct PresentFaults {
 /// A member that does not run or has failpoints.
 struct FaultyMember {
     member: Member,
-    /// Active failpoints. Always empty for other members than nodes.
+    /// Active failpoints. Always empty for members other than nodes.
     failpoints: String,
     condition: Condition,
 }

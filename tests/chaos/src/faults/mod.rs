@@ -43,7 +43,7 @@ pub enum FaultTarget {
     Same,
     /// This node.
     Node(NodeId),
-    /// All nodes. The first one represents them.
+    /// All nodes. The first node is recorded as the target.
     Nodes,
     /// The router that the bank's clients prefer.
     Router,
@@ -160,8 +160,8 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// Whether the target can no longer serve requests after this fault. A write that is acknowledged later was then
-    /// acknowledged by another node.
+    /// Whether the target can no longer serve requests after this fault. If so, any later acknowledgement comes from
+    /// another node.
     #[must_use]
     pub fn replaces(self) -> bool {
         matches!(
@@ -186,7 +186,7 @@ pub struct InjectedFault {
     pub fault: Fault,
     /// The member that has the fault.
     pub member: Member,
-    /// When it was injected: the time immediately before, on the clients' clock.
+    /// The time immediately before the fault was injected, on the clients' clock.
     pub at: u64,
     /// Groups that the target led.
     pub led: BTreeSet<GroupId>,

@@ -85,7 +85,6 @@ impl FaultInjector<'_> {
         }
     }
 
-    /// Starts a member if it has ended.
     pub(super) async fn start_if_gone(&mut self, member: Member) -> Result<()> {
         match self.backend.condition(member).await? {
             Condition::Gone => self.start(member).await,

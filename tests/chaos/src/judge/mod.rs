@@ -1,8 +1,8 @@
 //! Checks the recorded histories. The checkers trust only what clients observed, not the store.
 //!
 //! The surviving log is derived from the loss certificates, if there are any. Otherwise it is derived from the
-//! positions that clients received: an epoch owns all indices from the first one seen in it. A final read of every key
-//! covers what this misses. An undecided check does not count as a pass.
+//! positions that clients received: an epoch owns all indices from the first index seen in that epoch. A final read of
+//! every key covers what this misses. An undecided check does not count as a pass.
 
 mod certificates;
 #[cfg(test)]

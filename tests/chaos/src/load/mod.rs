@@ -177,7 +177,6 @@ pub(crate) struct RecordingClient {
     turn: u64,
 }
 
-/// The kind of write to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteKind {
     Put,

@@ -1,6 +1,6 @@
 //! Prepares a run: creates its keyspaces and finds keys in each of their groups.
 //!
-//! A read shows the group of each key by its receipt. The first write of each key is also the start of the history.
+//! The receipt of a read shows the key's group. The first write of each key is also the start of the history.
 
 use super::bank::{Account, OPENING};
 use super::lists::ListKeyspace;

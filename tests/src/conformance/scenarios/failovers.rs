@@ -49,7 +49,7 @@ fn certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String>
     ))
 }
 
-/// One client reads a value, and after the failover another client reads the value before it.
+/// One client reads a value, and after the failover another client reads the previous value.
 pub(super) fn old_value(stage: &mut Stage) -> Outcome {
     let bounded = Level::Bounded(Duration::from_secs(1));
     let old = stage.primary()?;
@@ -136,7 +136,7 @@ pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
     stage.recover(response, "no election succeeds while all votes are late")
 }
 
-/// Runs the next millisecond. Votes for the present epoch of their candidate wait.
+/// Runs the next millisecond. Delays each vote while its candidate is still in that epoch.
 fn delay_votes(world: &mut World) {
     let end = world.now + MS;
     let due: Vec<_> = std::iter::from_fn(|| world.queue.next(end)).collect();

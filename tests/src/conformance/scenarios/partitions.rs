@@ -32,7 +32,7 @@ pub(super) fn stale_read(stage: &mut Stage) -> Outcome {
     }))
 }
 
-/// The primary is alone on one side. The other side elects a new one.
+/// The primary is alone on one side. The other side elects a new primary.
 pub(super) fn minority_side(stage: &mut Stage) -> Outcome {
     let old = stage.primary()?;
     stage.isolate(old);

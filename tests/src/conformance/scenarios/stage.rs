@@ -135,7 +135,6 @@ impl Stage {
 
     // ---- time and faults ----
 
-    /// Lets time pass.
     pub(super) fn pass(&mut self, time: Time) {
         self.world.run_until(self.world.now + time);
     }
@@ -170,7 +169,7 @@ impl Stage {
         self.say("all links work again");
     }
 
-    /// Waits until another node than `old` is the primary.
+    /// Waits until a node other than `old` is the primary.
     pub(super) fn next_primary(&mut self, old: NodeId) -> Result<NodeId, String> {
         let due = self.world.now + RECOVERED_WITHIN;
         while self.world.now < due && self.world.failure.is_none() {
@@ -200,8 +199,8 @@ impl Stage {
         false
     }
 
-    /// Returns the anomaly `what` after its cause has ended. `response` is what a client received before. The group
-    /// must now accept writes again.
+    /// Checks that the group accepts writes again after the fault, then returns the anomaly `what`. `response` is what
+    /// a client received during the fault.
     pub(super) fn recover(&mut self, response: Response, what: &str) -> Outcome {
         let Err(error) = response else {
             return Err("a replica has accepted a write, although the group had no primary".into());
@@ -229,7 +228,7 @@ impl Stage {
         response.unwrap_or(Err(RequestError::Unknown { reason }))
     }
 
-    /// Sends a request, and repeats it while the error asks for that.
+    /// Sends a request, and repeats it after each retryable error.
     fn insist(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
         let due = self.world.now + RECOVERED_WITHIN;
         loop {

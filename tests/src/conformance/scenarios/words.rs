@@ -4,7 +4,6 @@ use super::stage::Response;
 use bytes::Bytes;
 use fulcrum_types::{Answer, Answered, NodeId, RequestError};
 
-/// Describes a write.
 pub(super) fn write_in_words(key: &Bytes, value: &str, node: NodeId) -> String {
     format!("client writes {} = {value} at {node}", key.escape_ascii())
 }

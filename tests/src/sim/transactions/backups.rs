@@ -1,7 +1,7 @@
 //! Backups that run during transactions and faults. The production core makes the cuts, and any replica with a snapshot
 //! serves their pages.
 //!
-//! `judge_cuts` checks each cut. It contains each transaction completely or not at all. It contains all transactions
+//! `judge_cuts` checks each cut. A cut contains each transaction completely or not at all. It contains all transactions
 //! that were acknowledged before the cut began, and none that began after it was complete. The bank's balances in it
 //! are consistent. If all writes belong to transactions, the cut also counts as a read of all lists at one moment,
 //! which must fit into the serial order of all transactions.

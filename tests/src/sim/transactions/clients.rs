@@ -1,10 +1,10 @@
 //! Simulated clients of transactions. Each client runs one transaction at a time and logs the responses.
 //!
 //! A client reads through a coordinator, chooses its writes and commits. Without a response, or after `UNKNOWN`, it
-//! sends the same commit to any coordinator again, or has the transaction settled. Some clients disappear instead.
-//! After an abort, the client runs the transaction again with a new id, new elements and the priority of the first
-//! attempt. Some operations use a single key without a coordinator: a read, followed by a write on condition of its
-//! version.
+//! sends the same commit to any coordinator again, or asks a coordinator to settle the transaction. Some clients
+//! disappear instead. After an abort, the client runs the transaction again with a new id, new elements and the
+//! priority of the first attempt. Some operations use a single key without a coordinator: a read, followed by a write
+//! on condition of its version.
 //!
 //! A client is a state machine. The simulated world delivers its calls, responses and timeouts.
 
@@ -59,7 +59,8 @@ pub(super) struct ActiveTransaction {
     unanswered: bool,
     sends: u32,
     pub(super) seen: Vec<Observed>,
-    /// Whether the client used the id for another transaction, too. A lookup then tells nothing about this one.
+    /// Whether the client used the id for another transaction, too. A lookup then tells nothing about the current
+    /// transaction.
     pub(super) reused: bool,
 }
 
@@ -84,7 +85,7 @@ pub struct Client {
     awaited: Option<u64>,
     pub(super) open: Option<ActiveTransaction>,
     again: Option<(Job, Priority)>,
-    /// Whether its attempt to open the accounts found them open.
+    /// Whether the accounts already existed when the client tried to open them.
     found_open: bool,
     /// The commit of its last transaction.
     pub(super) last_commit: Option<Box<CommitRequest>>,

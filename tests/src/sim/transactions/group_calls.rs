@@ -157,8 +157,8 @@ impl World {
         number
     }
 
-    /// Returns the primaries as a process may know them: from the metadata store, which has old ones if a voting group
-    /// failed over without it. Some may be missing.
+    /// Returns the primaries as a process may know them: from the metadata store. The store is outdated if a voting
+    /// group failed over without it. Some primaries may be missing.
     fn picture(&mut self) -> RoutingView {
         let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {

@@ -84,8 +84,8 @@ pub enum ClientAction {
     Broken(String),
 }
 
-/// Adds a key to a commit, which requires that the key is unchanged. With `tested` a condition checks this, otherwise a
-/// read. A `value` is written.
+/// Adds a key to a commit, which then requires the key to be unchanged. With `tested`, a condition checks this,
+/// otherwise a read check does. If `value` is given, the commit also writes it.
 pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
     let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
     if tested {

@@ -19,7 +19,8 @@ const IN_DOUBT_MAX: Time = 5 * SEC;
 const LOOK: Time = 20 * MS;
 /// How long clients continue after all faults have ended.
 const CALM_LOAD: Time = 500 * MS;
-/// The property of a history that the checkers could not decide. It counts as a failure, but no violation is known.
+/// The property name reported if the checkers cannot decide a history. This counts as a failure, but no violation is
+/// known.
 pub const UNDECIDED: &str = "transactions (undecided)";
 
 /// Ends all faults, waits for the recovery and runs the checkers.

@@ -30,7 +30,7 @@ pub enum CrashStep {
 pub enum RequestFault {
     /// The primary crashes.
     Dies(CrashStep),
-    /// The request arrives later by this time.
+    /// The request is delayed by this time.
     Late(Time),
 }
 

@@ -45,8 +45,8 @@ pub struct TransactionPlan {
     pub issued_before_ms: Vec<u64>,
 }
 
-/// Returns the plan of a seed with transactions. It has two keyspaces, on the nodes and with the faults of the plan
-/// without transactions. Both are `sync`, or the first one is `raft` or `paxos` and the second one can have another
+/// Returns the plan of a seed with transactions. It uses the nodes and faults of the plan without transactions, and has
+/// two keyspaces. Either both are `sync`, or the first one is `raft` or `paxos` and the second one can have another
 /// mode.
 #[must_use]
 pub fn of(seed: u64, choice: PlanOptions) -> Plan {
@@ -69,10 +69,10 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         .flat_map(|keyspace| groups(&plan.map, keyspace, keys))
         .collect();
     plan.load.processes = 0;
-    // No kept seed matches this condition.
+    // No regression seed matches this condition.
     plan.coalesces_writes = seed % 7 == 6;
     plan.safety = rng.range(3, 6) * SEC;
-    // No kept seed matches this condition.
+    // No regression seed matches this condition.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
     plan.transactions = Some(TransactionPlan {
         backups,
@@ -84,15 +84,15 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
 fn first_mode(seed: u64, choice: Option<Mode>) -> Mode {
     match (choice, seed % 9) {
         (Some(mode), _) if !mode.may_lose_writes() => mode,
-        // No kept seed matches these conditions.
+        // No regression seed matches these conditions.
         (None, 3) => Mode::Raft,
         (None, 7) => Mode::Paxos,
         _ => Mode::Sync,
     }
 }
 
-/// Adds a second keyspace, which differs from the first one only in its number of groups and, beside a voting one, in
-/// its mode.
+/// Adds a second keyspace with its own number of groups. If the first keyspace is `raft` or `paxos`, the mode can
+/// differ too. All other options are the same.
 fn map(plan: &Plan, rng: &mut Rng) -> ClusterMap {
     let mut map = ClusterMap::clone(&plan.map);
     let first = map.keyspace(KeyspaceId(1)).map(|keyspace| keyspace.options.clone());

@@ -91,7 +91,7 @@ async fn a_repair_that_dies_after_any_write_can_be_repeated() {
     let swapped = node.take_over("late", 5, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
     let before = node.group("late").await;
-    // The store keeps the revisions that earlier attempts have raised, so about 20 attempts are sufficient.
+    // The store's revision stays raised after an interrupted attempt, so about 20 attempts are sufficient.
     for writes in 0..100 {
         let dying = GuardedMetadata::new(Faulty::new(&metadata, writes), &cluster());
         match dying.repair(false).await {
@@ -222,7 +222,7 @@ async fn a_node_that_was_away_during_a_repair_accepts_its_lower_revisions() {
     let node = Node::start(&metadata, NODE, data_dir.path()).await;
     kept(&metadata, data_dir.path()).await;
     drop(node);
-    // Wait until its background tasks have ended.
+    // Wait until the node's background tasks have ended.
     tokio::time::sleep(Duration::from_millis(50)).await;
     let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
     copy.revision = Revision(copy.revision.0 + 1_000);

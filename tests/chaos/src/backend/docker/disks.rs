@@ -1,5 +1,5 @@
-//! Faults of node disks. The machine container mounts the disk, so it can fill and inspect it. To lose a disk, the
-//! volume is removed.
+//! Faults of node disks. The machine container mounts the disk, so the tool can fill and inspect the disk from there.
+//! To lose a disk, the volume is removed.
 
 use super::composition::{DATA, container, machine, volume};
 use super::engine::DockerError;

@@ -348,7 +348,7 @@ impl Backend for Docker {
     async fn partitions(&mut self) -> Result<Vec<Link>> {
         match offer().lacks(&[Ability::Partition]) {
             None => self.network.partitions().await,
-            // Without the ability to block links, none can be blocked.
+            // If this system cannot block links, the list of blocked links is empty.
             Some(_) => Ok(Vec::new()),
         }
     }

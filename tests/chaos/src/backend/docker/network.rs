@@ -2,7 +2,7 @@
 //!
 //! The filter in the receiver's network silently drops packets from the sender's address. It affects one direction of
 //! one pair, including established connections. The rules are only in the network namespace of a container. They
-//! disappear with it, even if the chaos tool is killed.
+//! disappear with the container, even if the chaos tool is killed.
 //!
 //! A link counts as blocked if no datagram arrives *and* no connection can be opened. It counts as open if a datagram
 //! arrives. A connection needs both directions, so it cannot show which direction is blocked.
@@ -28,7 +28,6 @@ pub(super) struct MachineAddress {
     pub(super) pid: u32,
 }
 
-/// The network of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     places: BTreeMap<Member, MachineAddress>,

@@ -1,10 +1,9 @@
-//! The volumes of nodes. They are accessed as directories of the machine on which they are.
+//! The volumes of nodes. They are accessed as directories of their host machine.
 
 use super::command::{Release, inside};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-/// The volume of a node.
 #[derive(Clone, Debug)]
 pub(super) struct Volume {
     machine: String,

@@ -21,7 +21,6 @@ pub(super) enum MachineState {
     Down,
 }
 
-/// Queries the state of a machine.
 pub(super) async fn state(machine: &str) -> Result<MachineState> {
     let said = output(
         "docker",
@@ -52,7 +51,7 @@ pub(super) async fn of(release: &Release) -> Result<BTreeMap<String, String>> {
     }
 }
 
-/// Pauses or kills a machine. Kubernetes drains machines, not Docker.
+/// Pauses or kills a machine. Drains go through Kubernetes instead of Docker.
 pub(super) async fn hurt(machine: &str, how: MachineFault) -> Result<()> {
     let arguments: &[&str] = match how {
         MachineFault::Pause => &["pause", machine],

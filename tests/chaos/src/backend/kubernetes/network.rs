@@ -6,8 +6,8 @@
 //! affects one direction of one pair of addresses. A NetworkPolicy is not suitable, because some networks do not apply
 //! it to existing connections.
 //!
-//! The rules carry a comment, so that the next command finds the rules of a killed one. A replaced pod has another
-//! address. To restore a link, the recorded rules are removed, regardless of where the pods are now.
+//! The rules carry a comment, so that the next command finds the rules that a killed command left behind. A replaced
+//! pod has another address. To restore a link, the recorded rules are removed, regardless of where the pods are now.
 
 use super::super::process::datagrams::{self, PROBE_PORT};
 use super::super::{Link, Member, ObservedLink};
@@ -29,7 +29,7 @@ iptables -w -S FORWARD | grep -e "--comment $1 " | sed 's/^-A/-D/' | while read 
 const RULES: &str = r#"iptables -w -S FORWARD | grep -c -e "--comment $1 " || true"#;
 const COMMENT: &str = "fulcrum-chaos";
 
-/// A rule that drops packets, and the machine on which it is.
+/// A rule that drops packets, and the machine that holds the rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rule {
     machine: String,
@@ -80,7 +80,6 @@ impl Network {
         datagrams::passage_by(PROBE.as_ref(), &in_network(from)?, &in_network(to)?, &at, HEARD_WITHIN).await
     }
 
-    /// Returns all blocked links.
     pub(super) fn partitions(&self) -> Vec<Link> {
         self.partitioned.keys().copied().collect()
     }

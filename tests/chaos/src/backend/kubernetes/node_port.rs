@@ -75,7 +75,6 @@ async fn apply(release: &Release, object: &Value) -> Result<()> {
     applied.map(drop)
 }
 
-/// Deletes the service.
 pub(super) async fn close(release: &Release) -> Result<()> {
     release
         .kubectl(&["delete", "service", SERVICE, "--ignore-not-found"])

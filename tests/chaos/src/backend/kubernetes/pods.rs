@@ -1,9 +1,9 @@
 //! Finds the pods of a release, assigns them to members, and finds their processes.
 //!
 //! The chart defines the pod names: `NAME-shard-node-0` is node 1. The machine's control groups show which process
-//! belongs to a pod. Every container runtime includes the pod's uid and the container's id in their names. The main
-//! process of a container has the process id 1 in its own namespace. This module therefore works with every container
-//! runtime.
+//! belongs to a pod. Every container runtime includes the pod's uid and the container's id in the names of these
+//! groups. The main process of a container has the process id 1 in its own namespace. This module therefore works with
+//! every container runtime.
 
 use super::super::{Condition, Member};
 use super::command::{Release, inside};
@@ -240,7 +240,6 @@ for _ in 1 2 3; do
 done
 exit 0"#;
 
-/// Kills all processes of a pod.
 pub(super) async fn kill_all(pod: &Pod) -> Result<()> {
     inside(pod.machine()?, KILL_ALL, &[&pod.uid]).await.map(drop)
 }

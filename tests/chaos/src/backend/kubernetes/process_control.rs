@@ -70,7 +70,6 @@ impl ProcessControl {
         Ok(pods)
     }
 
-    /// Removes the taint from a machine.
     pub(super) async fn untaint(machine: &str) -> Result<()> {
         let keys = output(
             "kubectl",

@@ -81,7 +81,7 @@ impl Folder {
             .with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Returns the status of its failpoints that the node reports.
+    /// Returns the failpoint status that the node reports.
     pub(in crate::backend) fn seen_failpoints(&self, node: NodeId) -> Result<String> {
         let file = self.failpoints(node).with_extension("seen");
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))
@@ -157,7 +157,7 @@ fn ledger(folder: &Path) -> Result<Vec<StartedProcess>> {
     }
 }
 
-/// Creates a directory that no other command uses. The command that gets the lock of a name owns it.
+/// Creates a directory that no other command uses. A directory belongs to the command that holds its lock.
 fn fresh(parent: &Path) -> Result<(PathBuf, File)> {
     let mut number = 1_u32;
     loop {

@@ -25,13 +25,13 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 pub(super) struct Address {
     /// Address on which it listens.
     pub(super) listens: String,
-    /// Address to which others connect: the same one, or that of its proxy.
+    /// Address to which others connect: the listen address, or the address of the member's proxy.
     pub(super) serves: String,
     /// Address for health checks.
     pub(super) probed: String,
     /// Address of etcd.
     pub(super) etcd: String,
-    /// Address on which etcd listens for peers. It has none, but requires an address.
+    /// Address on which etcd listens for peers. etcd has no peers here, but requires an address.
     pub(super) peers: String,
 }
 

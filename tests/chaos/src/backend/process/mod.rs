@@ -54,7 +54,6 @@ pub struct Setup {
     pub small_disks: bool,
 }
 
-/// The network between members.
 enum Network {
     Namespaces(Namespaces),
     Proxies(Proxies),

@@ -28,7 +28,6 @@ pub(super) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates the network.
     pub(super) async fn make(members: &[Member]) -> Result<Self> {
         let mut made = Self {
             numbers: BTreeMap::new(),
@@ -71,7 +70,6 @@ impl Namespaces {
         command("ip", &["-n", &name, "route", "add", "default", "via", &gateway]).await
     }
 
-    /// Removes the network.
     pub(super) async fn remove(&mut self) -> Result<()> {
         for link in std::mem::take(&mut self.partitioned) {
             self.rule("del", link).await?;

@@ -3,8 +3,8 @@
 //!
 //! The system's connection table shows which process holds the other end of a connection. Members therefore need no
 //! knowledge of proxies. Each direction of a connection is a separate link. A blocked link holds its data back, like a
-//! network that loses every packet and every retransmission. When it is restored, it delivers this data, like
-//! retransmissions would. New connections over a blocked link hang. A delayed link forwards every byte after the delay.
+//! network that loses every packet and every retransmission. A restored link delivers this data, as retransmissions
+//! would. New connections over a blocked link hang. A delayed link forwards every byte after the delay.
 //!
 //! Not supported: hiding closed connections. When a member dies, its connected peers notice it.
 
@@ -51,7 +51,6 @@ struct LinkControl {
 type Pids = Arc<Mutex<BTreeMap<Member, i32>>>;
 type LinkControls = Arc<Mutex<HashMap<Link, Arc<LinkControl>>>>;
 
-/// The proxies of all members.
 pub(super) struct Proxies {
     addresses: BTreeMap<Member, Address>,
     pids: Pids,
@@ -193,7 +192,6 @@ fn gate(gates: &LinkControls, link: Link) -> Arc<LinkControl> {
     gates.entry(link).or_insert_with(made).clone()
 }
 
-/// The proxy of one member.
 struct MemberProxy {
     member: Member,
     back: SocketAddr,
