@@ -103,9 +103,12 @@ impl OrderedReplica {
         let backups_count = !self.is_async();
         let Some(primary) = &mut self.primary else { return };
         primary.pace.judge(now.mono, usual, &limits);
-        if backups_count {
-            let peers = primary.peers.values_mut();
-            peers.for_each(|p| p.pace.judge(now.mono, usual, &limits));
+        for peer in primary.peers.values_mut() {
+            match backups_count {
+                true => peer.pace.judge(now.mono, usual, &limits),
+                // The peer may have been slow before the group changed to `async`.
+                false => (peer.pace.slow_since, peer.pace.held_until) = (None, None),
+            }
         }
         // Each hand-over stops writes until the successor leads. If the successor cannot take over, writes stop for
         // more than one `grace`.
