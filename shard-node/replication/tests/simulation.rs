@@ -245,7 +245,7 @@ impl Simulation {
     /// Whether any configuration in force could list the node as a member of the in-sync set. In a voting group, the
     /// primary can add any replica that it knows.
     fn is_member_anywhere(&self, id: NodeId) -> bool {
-        let voting = self.world.options.mode.is_voting();
+        let voting = self.world.configuration.mode(self.world.options.mode).is_voting();
         let known = || {
             self.configurations()
                 .any(|c| c.is_in_sync(id) || c.replicas.contains(&id))
@@ -265,7 +265,7 @@ impl Simulation {
     fn survives_loss_of(&self, id: NodeId) -> bool {
         let w = &self.world;
         let is_intact = |m: &Member| w.nodes[&m.node].durable.data == m.data;
-        match w.options.mode {
+        match w.options.mode_change.map_or(w.options.mode, |change| change.to) {
             Mode::Async => false,
             Mode::Sync => {
                 let mut members = w.configuration.in_sync.iter();

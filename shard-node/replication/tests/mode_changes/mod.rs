@@ -20,6 +20,8 @@ impl Simulation {
             Mode::Paxos => Mode::Raft,
         };
         w.request_mode(next);
+        // After a time in `async`, a disk can hold the only record of lost entries.
+        self.loses_disks = next.is_voting() && (self.loses_disks || w.configuration.mode_change.is_none());
     }
 
     fn disturb_mode_change(&mut self) {
