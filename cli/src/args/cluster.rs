@@ -14,6 +14,9 @@ pub enum KeyspaceCommand {
     )]
     Create(KeyspaceCreateArgs),
     /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves
+    ///
+    /// If min_in_sync or the default level has its default value, it follows the new mode and replication factor. A change
+    /// from sync or async waits until all replicas are in sync. To cancel it, run the command with the old values.
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
@@ -76,8 +79,8 @@ pub struct KeyspaceCreateArgs {
     /// always]
     #[arg(long, value_name = "WHEN")]
     pub fsync: Option<String>,
-    /// Minimum number of in-sync replicas required to accept a write. Fixed in raft and paxos keyspaces [default: 1 in
-    /// async keyspaces, otherwise a majority]
+    /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
+    /// [default: 1 in async keyspaces, otherwise a majority]
     #[arg(long, value_name = "N")]
     pub min_in_sync: Option<u32>,
     /// Character that ends the partition key, the part of a key that selects its shard group [default: none, {tags}
@@ -116,7 +119,7 @@ pub struct KeyspaceAlterArgs {
     /// Consistency level of reads that do not name one
     #[arg(long, group = "change", value_name = "LEVEL")]
     pub default_level: Option<String>,
-    /// Minimum number of in-sync replicas required to accept a write. Fixed in raft and paxos keyspaces
+    /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
     #[arg(long, group = "change", value_name = "N")]
     pub min_in_sync: Option<u32>,
     /// How long to wait until the change is complete. The cluster continues the change after this time

@@ -7,7 +7,7 @@ use crate::render::{Align, Table, number_of};
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::config::duration;
-use fulcrum_types::{Mode, RequestError};
+use fulcrum_types::RequestError;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -74,13 +74,16 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         ..KeyspaceSpec::default()
     };
     let admin = context.client().await?.admin();
+    let what = format!("cannot change keyspace '{name}'");
+    let before = admin.show_keyspace(name).await;
+    let before = before.map_err(|error| CliError::client(&what, &error))?.options;
     let begun = admin.alter_keyspace(name, spec).await;
-    let mut keyspace =
-        begun.map_err(|error| CliError::change(format!("cannot change keyspace '{name}'"), &error, LIST))?;
+    let mut keyspace = begun.map_err(|error| CliError::change(&what, &error, LIST))?;
+    warn_of(&before, keyspace.becoming.as_ref().unwrap_or(&keyspace.options));
     if let Some(target) = keyspace.becoming.take() {
-        warn_of(keyspace.options.mode, target.mode);
         let changed = tokio::time::timeout(args.wait, wait_for_options(&admin, name, &target)).await;
-        keyspace = changed.map_err(|_| unfinished(name, args.wait))?;
+        let changed = changed.map_err(|_| unfinished(name, args.wait))?;
+        keyspace = changed.map_err(|error| CliError::client(&what, &error))?;
     }
     match context.json() {
         true => context.print_json(&as_json(&keyspace))?,
@@ -92,7 +95,21 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-fn warn_of(from: Mode, to: Mode) {
+fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
+    let numbers = [
+        (
+            "replication_factor",
+            before.replication_factor,
+            after.replication_factor,
+        ),
+        ("min_in_sync", before.min_in_sync, after.min_in_sync),
+    ];
+    for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
+        note(&format!(
+            "warning: {option} falls from {old} to {new}, so writes can have fewer copies"
+        ));
+    }
+    let (from, to) = (before.mode, after.mode);
     if to.is_voting() && !from.is_voting() {
         note(&format!(
             "warning: this cannot be undone; a {to} keyspace cannot change back to {from}"
@@ -105,12 +122,14 @@ fn warn_of(from: Mode, to: Mode) {
     }
 }
 
-/// Waits until the keyspace has these options. Ignores errors, because the change continues without this client.
-async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -> KeyspaceInfo {
+/// Waits until the keyspace has these options. Ignores outages, because the change continues without this client.
+async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -> Result<KeyspaceInfo, Error> {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         match admin.show_keyspace(name).await {
-            Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return keyspace,
+            Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return Ok(keyspace),
+            Err(dropped @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(dropped),
+            // Other options prove nothing, because this router can have an older cluster map.
             Ok(_) | Err(_) => {}
         }
     }
@@ -122,7 +141,8 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
         duration::format(waited)
     );
     let reason = format!(
-        "the cluster continues it when the metadata store is available and the replicas are in sync (see `fulcrum status {name}`)"
+        "unless another command has replaced it, the change waits for the metadata store or for replicas that are not in \
+         sync (see `fulcrum status {name}`)"
     );
     CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }

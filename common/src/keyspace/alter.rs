@@ -55,7 +55,9 @@ impl KeyspaceSpec {
             min_in_sync: chosen.min_in_sync,
             ..current.clone()
         };
-        options.validate()?;
+        options
+            .validate()
+            .map_err(|error| value("mode", format!("{error}; only a new keyspace can set this option")))?;
         Ok(options)
     }
 }
@@ -95,7 +97,10 @@ impl Keyspace {
         let target = spec.applied_to(self.target())?;
         let (from, to) = (self.requested_mode(), target.mode);
         if from.is_voting() && !to.is_voting() {
-            let reason = format!("a keyspace cannot change from {from} to {to}; copy its data to a new keyspace");
+            let reason = format!(
+                "the groups cannot change from {from} to {to}, even if their change to {from} is not complete; copy the data to a \
+                 new keyspace"
+            );
             return Err(value("mode", reason));
         }
         let options = &mut self.options;
@@ -132,11 +137,12 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // Only a group in `sync` can change to a voting mode, and the operator cannot cancel this step.
-        let begins_voting = next.is_voting() && !from.is_voting();
+        // Leaving `sync` ends transactions or cannot be cancelled. It therefore begins only when all groups can follow.
+        let leaves_sync =
+            from == Mode::Sync && (next.is_voting() || (next == Mode::Async && self.options.mode == from));
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
         let waits = groups.iter().any(|group| self.waits_for(group));
-        if (next == from && waits) || (begins_voting && (waits || !groups.iter().all(is_whole))) {
+        if (next == from && waits) || (leaves_sync && (waits || !groups.iter().all(is_whole))) {
             return false;
         }
         if next == from {
@@ -223,13 +229,15 @@ mod tests {
     }
 
     #[test]
-    fn a_change_to_raft_can_be_cancelled_while_a_replica_is_missing() {
-        let mut k = keyspace(Mode::Sync);
-        change_mode(&mut k, "raft").unwrap();
-        assert!(!k.continue_alter(&[group(&k, 2)]));
-        change_mode(&mut k, "sync").unwrap();
-        assert!(k.continue_alter(&[group(&k, 2)]));
-        assert_eq!(k, keyspace(Mode::Sync));
+    fn a_keyspace_stays_in_sync_mode_while_a_replica_is_missing() {
+        for mode in ["raft", "async"] {
+            let mut k = keyspace(Mode::Sync);
+            change_mode(&mut k, mode).unwrap();
+            assert!(!k.continue_alter(&[group(&k, 2)]));
+            change_mode(&mut k, "sync").unwrap();
+            assert!(k.continue_alter(&[group(&k, 2)]));
+            assert_eq!(k, keyspace(Mode::Sync));
+        }
     }
 
     #[test]

@@ -269,7 +269,7 @@ mod tests {
             left_async_in: Epoch(1),
         };
         let bytes = encode_configuration("g1", &config).unwrap();
-        let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209}"#;
+        let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209,"mode_change":{"number":2,"to":"raft"},"left_async_in":1}"#;
         assert_eq!(std::str::from_utf8(&bytes).unwrap(), golden);
         let read = decode_configuration("g1", &bytes, ConfigVersion(9)).unwrap();
         assert_eq!((read.version, read.store_version()), (config.version, ConfigVersion(9)));

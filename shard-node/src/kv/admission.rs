@@ -26,7 +26,8 @@ impl KeyValueService {
         request: GroupRequest,
     ) -> Result<(), ReplicaFault> {
         let deadline = now.mono + request.deadline;
-        if self.keyspace.id != request.keyspace {
+        // A router with the same old map would reject the receipt of an `async` write. It retries after this error.
+        if self.keyspace.id != request.keyspace || self.map_promises_too_much() {
             let map_version = node.map_version();
             node.reply(id, Err(RequestError::WrongGroup { map_version }));
             return Ok(());

@@ -277,12 +277,16 @@ impl KeyValueService {
     /// The mode that clients can rely on. This is the mode in the cluster map, unless the map is too old to know that the
     /// group has changed to `async`.
     fn mode(&self) -> Mode {
-        let group = self.log.last_status();
-        let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
-        match map_is_old && group.mode.may_lose_writes() {
-            true => group.mode,
+        match self.map_promises_too_much() {
+            true => Mode::Async,
             false => self.keyspace.options.mode,
         }
+    }
+
+    fn map_promises_too_much(&self) -> bool {
+        let group = self.log.last_status();
+        let map_is_old = group.mode_change > ModeChange::number_of(self.keyspace.alteration.mode_change);
+        map_is_old && group.mode.may_lose_writes() && !self.keyspace.options.mode.may_lose_writes()
     }
 
     fn applied(&self) -> LogPosition {

@@ -55,7 +55,9 @@ impl Node {
             return Belonging::Elsewhere;
         };
         let initial = keyspace.initial_mode();
-        let must_report = configuration.may_have_lost(known.led, initial) && known.led > Epoch::ZERO;
+        // The group can have changed to `async` just before this replica failed as its primary.
+        let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
+        let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         // This replica may not know yet that its group has changed to `raft` or `paxos`.
         let is_voting = configuration.mode(initial).is_voting() || keyspace.target().mode.is_voting();
         let is_voter = is_voting && configuration.has_member(Member::new(me, known.data));
