@@ -118,7 +118,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         ),
     ];
     if voting {
-        let what = "the other voters say whether they would vote, and are asked again if their promises last longer";
+        let what = "the candidate repeats its pre-vote until the promises of a majority have expired";
         waits.push(wait(Phase::Detect, what, None, Duration::ZERO, CAMPAIGN_INTERVAL));
         let what = "a majority votes for the next epoch, or another election follows";
         waits.push(wait(Phase::Fence, what, None, Duration::ZERO, CAMPAIGN_INTERVAL * 2));

@@ -32,9 +32,11 @@ fn crash_point_scripts_print_their_expected_output() {
 }
 
 /// Bugs that a single commit with a crash cannot reveal. They affect backups, reads, versions, old transactions,
-/// several coordinators or reused ids. The simulation and the golden scripts of the core find them.
+/// coalesced writes, conditions, several coordinators or reused ids. The simulation and the golden scripts of the core
+/// find them.
 #[cfg(feature = "planted-bugs")]
-const NOT_OF_CRASHES: [&str; 12] = [
+const NOT_OF_CRASHES: [&str; 14] = [
+    "node CoalescedPastLocks",
     "node CommitPastLocks",
     "node ReleaseReadLocksEarly",
     "node ApplyIntentsTwice",
@@ -47,6 +49,7 @@ const NOT_OF_CRASHES: [&str; 12] = [
     "coordinator UndecidedIsAborted",
     "coordinator NoHeartbeats",
     "coordinator TrustLapsedPauses",
+    "coordinator TrustFailedCondition",
 ];
 
 /// All other bugs of coordinators and participants must change the output of a script.
@@ -56,9 +59,7 @@ fn every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_tests::planted::PlantedBug;
     let mut survivors = Vec::new();
     for bug in PlantedBug::all().into_iter().filter(|bug| bug.is_of_transactions()) {
-        let names = story::changed_by("crash_points", bug);
-        println!("{:<34} {}", bug.name(), names.join(" "));
-        if names.is_empty() && !NOT_OF_CRASHES.contains(&bug.name().as_str()) {
+        if !NOT_OF_CRASHES.contains(&bug.name().as_str()) && !story::is_changed_by("crash_points", bug) {
             survivors.push(bug.name());
         }
     }

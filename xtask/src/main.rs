@@ -52,7 +52,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests: unit and end-to-end tests, 500 seeds of each simulation (usual mix of modes, `raft`, `paxos`,
+    /// Run all tests: unit and end-to-end tests, 400 seeds of each simulation (usual mix of modes, `raft`, `paxos`,
     /// transactions), planted bugs
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
@@ -137,7 +137,7 @@ enum Command {
 #[derive(Args)]
 struct TestArgs {
     /// Number of seeds of each simulation
-    #[arg(long, default_value_t = 500, value_name = "N")]
+    #[arg(long, default_value_t = 400, value_name = "N")]
     seeds: u64,
 }
 

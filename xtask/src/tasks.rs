@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 
 use crate::etcd::{self, Etcd};
 use crate::report::Report;
-use crate::workspace::{Metadata, cargo, root, target};
+use crate::workspace::{Metadata, cargo, programs, root, target};
 use crate::{policy, process, tidy};
 
 /// A program of the workspace that a command builds and runs.
@@ -67,8 +67,10 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         }
         Ok(0)
     })?;
-    let mut built = 0;
+    let mut built = 1;
     report.step("build", || {
+        // The test of `cargo xtask cluster` uses the programs without planted bugs.
+        programs(false)?;
         built = process::run(cargo(&ALL_TESTS).arg("--no-run"))?;
         Ok(built)
     })?;

@@ -89,16 +89,16 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     let output = xtask.output();
     assert_eq!(output.status.code(), Some(101));
     let calls = xtask.calls();
-    assert!(calls[0].starts_with("test --workspace"), "{calls:?}");
+    assert!(calls[2].starts_with("test --workspace"), "{calls:?}");
     let programs = [
-        "--seeds 500",
-        "--mode raft --seeds 500",
-        "--mode paxos --seeds 500",
-        "--transactions --seeds 500",
+        "--seeds 400",
+        "--mode raft --seeds 400",
+        "--mode paxos --seeds 400",
+        "--transactions --seeds 400",
         "--seeds 10",
         "--quick",
     ];
-    assert_eq!(calls[2..], programs);
+    assert_eq!(calls[3..], programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
     assert_eq!(shown.lines().last(), Some("3 passed, 1 failed, 2 ignored"), "{shown}");

@@ -219,17 +219,15 @@ fn stories(folder: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns the scripts of a folder whose output changes if all processes have this bug.
+/// Returns whether the output of a script in a folder changes if all processes have this bug.
 #[cfg(feature = "planted-bugs")]
-pub fn changed_by(folder: &str, planted: PlantedBug) -> Vec<String> {
+#[allow(dead_code, reason = "only the tests of crash points use it")]
+pub fn is_changed_by(folder: &str, planted: PlantedBug) -> bool {
     let differs = |path: &PathBuf| {
         let expected = std::fs::read_to_string(path).unwrap();
         std::panic::catch_unwind(|| replay(&expected, planted)).map_or(true, |(printed, _)| printed != expected)
     };
-    let names = stories(folder).into_iter().filter(differs);
-    names
-        .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
-        .collect()
+    stories(folder).iter().any(differs)
 }
 
 /// Runs all scripts of a folder. Their output must match the files, and `check` must succeed. Returns the number of

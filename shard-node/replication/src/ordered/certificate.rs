@@ -255,7 +255,7 @@ impl OrderedReplica {
         self.write(LogChange::Diverged(divergence), effects);
     }
 
-    /// Sends the committed history to a replica that is not a peer. It may have led the group before it was removed.
+    /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
     pub(super) fn send_history(&self, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
         let ready = self.primary.as_ref().is_some_and(|p| p.ready);
         if !self.may_have_lost(Epoch::ZERO) || !ready || self.peers().any(|peer| peer == to) {
