@@ -107,6 +107,12 @@ pub trait Backend: Reader + Send {
     /// Frees the disk space of deleted records soon. Call it after deleting many records.
     fn compact(&self) {}
 
+    /// A key that the store must write to each space after it has removed a group, if the backend needs that. The key
+    /// consists of fewer than 8 zero bytes.
+    fn removal_marker(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.
     fn close(self: Box<Self>) -> Result<(), StorageError>;
 }

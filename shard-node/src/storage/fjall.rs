@@ -109,6 +109,12 @@ impl Backend for FjallBackend {
         }
     }
 
+    /// The engine deletes a journal only if each space has a record in its tables that is at least as new. Compaction
+    /// drops tombstones, so an idle node would keep its journals without the marker. No group has this key.
+    fn removal_marker(&self) -> Option<Bytes> {
+        Some(Bytes::from_static(&[0, 0]))
+    }
+
     fn close(mut self: Box<Self>) -> Result<(), StorageError> {
         match self.stop()? {
             Some(progress) => self.engine.finish(progress),

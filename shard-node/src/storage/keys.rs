@@ -24,7 +24,7 @@ pub enum StateKind {
     Applied = 1,
     /// Key -> value or tombstone.
     Value = 2,
-    /// Time and key -> version. The record is checked when replicated time reaches that time.
+    /// Expiry time and key -> version. The state machine checks the key at its expiry time.
     Due = 3,
     /// Client and sequence number -> outcome of a write.
     Outcome = 4,
@@ -34,7 +34,7 @@ pub enum StateKind {
     Intent = 6,
     /// Transaction -> its record in this group.
     Transaction = 7,
-    /// Time and transaction. The transaction's record is checked when replicated time reaches that time.
+    /// Expiry time and transaction. The state machine checks the transaction's record at its expiry time.
     TransactionDue = 8,
     /// The last backup cut of the group.
     Cut = 9,

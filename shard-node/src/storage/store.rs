@@ -213,6 +213,13 @@ impl Store {
 
     /// Records that all records of a group are deleted, so that their disk space can be freed.
     pub(super) fn removed(&mut self) {
+        if let Some(marker) = self.backend.removal_marker() {
+            for space in Space::ALL {
+                self.put(space, marker.clone(), Bytes::new());
+            }
+            // The marker must not be deferred like the state of a group.
+            self.anchor(GroupId::ZERO);
+        }
         self.removed_with = Some(self.require(Durability::Written));
     }
 

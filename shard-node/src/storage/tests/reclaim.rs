@@ -23,6 +23,7 @@ const GROUPS: [GroupId; 3] = [GroupId(1), GONE, GroupId(3)];
 fn open(path: &Path) -> (Store, Receiver<BatchDone>) {
     let options = FjallOptions {
         memtable_bytes: 1024 * 1024,
+        journal_bytes: 1024 * 1024 * 1024,
         compact_after: Duration::from_millis(10),
         ..FjallOptions::default()
     };
@@ -96,11 +97,7 @@ fn removing_a_group_frees_its_disk_space_and_keeps_other_groups() {
         "{before} bytes on disk for three groups of {GROUP_BYTES} bytes"
     );
 
-    GroupStore::reset(&mut store, GONE).unwrap();
-    while !GroupStore::remove(&mut store, GONE, 100, Kept::Nothing).unwrap() {
-        settle(&mut store, &done);
-    }
-    settle(&mut store, &done);
+    remove(&mut store, &done);
     let most = 2 * GROUP_BYTES + GROUP_BYTES / 4;
     let after = wait_for_tables(directory.path(), |bytes| bytes < most);
     assert!(after < most, "{before} bytes before the removal, {after} after it");
@@ -111,4 +108,31 @@ fn removing_a_group_frees_its_disk_space_and_keeps_other_groups() {
     drop(store);
     let (store, _done) = open(directory.path());
     assert_eq!(left(&store), expected, "records are missing after a restart");
+}
+
+#[test]
+fn removing_the_last_written_group_frees_the_full_journals() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut store, done) = open(directory.path());
+    let mut random = Random::new(7);
+    let value: Bytes = (0..128 * 1024).flat_map(|_| random.next().to_be_bytes()).collect();
+    // The engine begins a new journal after 64 MB.
+    for record in 0..72u32 {
+        let key = state_key(GONE, Generation(0), StateKind::Value, &record.to_be_bytes());
+        store.put(Space::State, key, value.clone());
+        settle(&mut store, &done);
+    }
+    let journal = directory.path().join("store/0.jnl");
+    assert!(journal.exists());
+    remove(&mut store, &done);
+    wait_for_tables(directory.path(), |_| !journal.exists());
+    assert!(!journal.exists());
+}
+
+fn remove(store: &mut Store, done: &Receiver<BatchDone>) {
+    GroupStore::reset(store, GONE).unwrap();
+    while !GroupStore::remove(store, GONE, 100, Kept::Nothing).unwrap() {
+        settle(store, done);
+    }
+    settle(store, done);
 }
