@@ -552,7 +552,8 @@ impl Activity {
 
 /// Runs one seed. If `loud`, prints its trace to standard error.
 fn holds(seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {
-    play(Simulation::new(seed, mode), seed, mode, loud)
+    let run = || play(Simulation::new(seed, mode), seed, mode, loud);
+    std::panic::catch_unwind(run).unwrap_or_else(|_| Err(format!("seed {seed} {mode}: an assertion failed")))
 }
 
 fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activity, String> {

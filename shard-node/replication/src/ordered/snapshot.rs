@@ -108,6 +108,7 @@ pub(super) struct Incoming {
     transfer: TransferId,
     /// The sender and its incarnation. Chunks of different snapshots must not be mixed.
     pub(super) source: (NodeId, BootId),
+    pub(super) is_complete: bool,
     next: u64,
 }
 
@@ -226,6 +227,7 @@ impl OrderedReplica {
                 transfer,
                 source,
                 next: 0,
+                is_complete: false,
             });
         }
         let Some(incoming) = self
@@ -247,6 +249,7 @@ impl OrderedReplica {
                 return;
             };
             incoming.next += 1;
+            incoming.is_complete = chunk.last.is_some();
             if transfer == FROM_VOTER {
                 self.backup.election_timeout_until = now.mono + self.options.grace;
             }

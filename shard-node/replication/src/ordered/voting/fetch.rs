@@ -76,7 +76,9 @@ impl OrderedReplica {
             .iter()
             .filter(|(_, last)| advanced(*last) > advanced(own));
         // A voter that has begun to send a snapshot comes first, because it repeats lost chunks only on request.
-        let sending = self.backup.incoming.as_ref().map(|incoming| incoming.source.0);
+        // Afterwards it must not come first, or entries of two voters could replace each other forever.
+        let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
+        let sending = incomplete.map(|incoming| incoming.source.0);
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {
             return false;
         };
