@@ -184,6 +184,10 @@ impl<B: Backend> Backend for Watched<B> {
         self.backend.compact();
     }
 
+    fn removal_marker(&self) -> Option<Bytes> {
+        self.backend.removal_marker()
+    }
+
     fn close(self: Box<Self>) -> Result<(), StorageError> {
         Box::new(self.backend).close()
     }

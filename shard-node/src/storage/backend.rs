@@ -109,9 +109,7 @@ pub trait Backend: Reader + Send {
 
     /// A key that the store must write to each space after it has removed a group, if the backend needs that. The key
     /// consists of fewer than 8 zero bytes.
-    fn removal_marker(&self) -> Option<Bytes> {
-        None
-    }
+    fn removal_marker(&self) -> Option<Bytes>;
 
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.
     fn close(self: Box<Self>) -> Result<(), StorageError>;

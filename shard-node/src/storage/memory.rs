@@ -283,6 +283,10 @@ impl Backend for MemoryBackend {
         Box::new(self.disk.lock().snapshot())
     }
 
+    fn removal_marker(&self) -> Option<Bytes> {
+        None
+    }
+
     fn close(self: Box<Self>) -> Result<(), StorageError> {
         let mut disk = self.disk.lock();
         if disk.incarnation != self.incarnation {

@@ -97,6 +97,10 @@ impl Backend for Mirror {
             memory: self.memory.snapshot(),
         })
     }
+    fn removal_marker(&self) -> Option<Bytes> {
+        None
+    }
+
     fn close(self: Box<Self>) -> Result<(), StorageError> {
         Box::new(self.memory).close()?;
         Box::new(self.disk).close()
