@@ -582,7 +582,9 @@ fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activi
 }
 
 /// Seeds that once found bugs. They always run.
-const REGRESSIONS: [(u64, Mode); 7] = [
+const REGRESSIONS: [(u64, Mode); 8] = [
+    // After a snapshot from a voter, the winner fetched entries from two voters in turn, forever.
+    (50_246, Mode::Paxos),
     // A replica won a newer epoch with an entry of an older one, and the loss certificate never became complete.
     (11_259, Mode::Async),
     (20_851, Mode::Async),
