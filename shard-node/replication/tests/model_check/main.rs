@@ -1,20 +1,23 @@
-//! Checks elections and changes of the voters exhaustively for small groups.
+//! Checks elections and changes of the voters exhaustively for three replicas.
 //!
-//! Three replicas begin with a healthy epoch. From there, the search takes every order of deliveries, losses, timeouts,
-//! restarts, writes and changes of the voters, up to a depth. It checks each state:
+//! The search runs the production core. It starts in a healthy first epoch, and visits every state that [`Action`]s can
+//! reach within a [`Budget`]. It checks each state:
 //!
 //! - An epoch has one primary.
 //! - A committed position never changes, and each new primary holds all committed entries.
 //! - Acknowledged entries are durable on a majority of the voters.
 //!
-//! None of this may depend on time, so the model lets promises and timeouts end at any moment. Leases are not checked.
-//! A message that is never delivered is lost.
+//! None of this may depend on time, so promises and timeouts can end at any moment. Leases are not checked.
 //!
-//! `MODEL_DEPTH=n` searches deeper than the normal tests.
+//! A message arrives at once or is lost. A replica that has missed newer events keeps sending its old messages, which
+//! stands in for delayed ones. Disk writes complete at once. States that differ only in timers and flow control count as
+//! one state. The simulations cover what these simplifications leave out.
+//!
+//! `MODEL_FULL=1` searches 3 epochs and 2 changes. The normal tests use a smaller budget.
 
-#![allow(clippy::disallowed_methods, reason = "an environment variable selects the depth")]
+#![allow(clippy::disallowed_methods, reason = "an environment variable selects the budget")]
 
-mod key;
+mod checks;
 mod state;
 #[allow(dead_code, reason = "each test uses its part of the world")]
 #[path = "../world/mod.rs"]
@@ -22,122 +25,97 @@ mod world;
 
 use fulcrum_replication::Options;
 use fulcrum_types::{GroupId, Mode, NodeId};
-use state::{Action, Budget, State};
-use std::collections::BTreeMap;
+use state::{Budget, State};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 use world::World;
 
-struct Search {
-    mode: Mode,
-    /// States that were found, and how many more actions were tried from there.
-    visited: BTreeMap<u64, u8>,
-    transitions: u64,
-}
+const CALM: Budget = Budget {
+    epochs: 3,
+    changes: 0,
+    writes: 0,
+    restarts: 0,
+    lost_disks: 0,
+};
+const RESTARTS: Budget = Budget {
+    writes: 1,
+    restarts: 1,
+    ..CALM
+};
+const CHANGES: Budget = Budget { changes: 2, ..CALM };
+/// The primary removes the voter that lost its disk, and adds it again. These are two changes as well.
+const LOST_DISK: Budget = Budget { lost_disks: 1, ..CALM };
 
-impl Search {
-    /// Returns the actions that lead to a broken guarantee, last one first.
-    fn explore(&mut self, state: &State, depth: u8) -> Option<Vec<Action>> {
-        let known = self.visited.entry(state.key()).or_default();
-        if depth <= *known {
-            return None;
-        }
-        *known = depth;
-        for action in state.actions() {
-            self.transitions += 1;
-            let mut next = state.after(action);
-            if self.mode == Mode::Raft {
-                next.check_future();
-            }
-            if next.broken.is_some() {
-                return Some(vec![action]);
-            }
-            if let Some(mut path) = self.explore(&next, depth - 1) {
-                path.push(action);
-                return Some(path);
-            }
-        }
-        None
-    }
-}
-
-/// Describes a path from the first state to a broken guarantee.
-fn describe(first: &State, path: &[Action], mode: Mode) -> String {
-    let mut state = first.clone();
-    let mut lines = Vec::new();
-    for action in path.iter().rev() {
-        lines.push(match action {
-            Action::Deliver(at) => format!("deliver {}", state.wire[*at]),
-            other => format!("{other:?}"),
-        });
-        state = state.after(*action);
-    }
-    if mode == Mode::Raft {
-        state.check_future();
-    }
-    lines.extend(state.broken);
-    lines.join("\n")
-}
-
-fn first_state(mode: Mode, budget: Budget, slow: Option<NodeId>, prepare: impl FnOnce(&mut World)) -> State {
+fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> State {
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
-    // One entry per message, so that a replica can hold a part of what the primary has sent.
+    // One entry per message, so that a replica can hold a part of the primary's log.
     options.append_bytes = 1;
+    // No timeout ends by itself, because all actions of a path take only a few heartbeats.
+    options.heartbeat = Duration::from_nanos(state::HEARTBEAT);
     let mut world = World::new(options, 3);
     prepare(&mut world);
-    for id in (1..=3).map(NodeId) {
-        let time = world.time;
-        let node = world.nodes.get_mut(&id).expect("three nodes");
-        node.set_clock(time, Some(id.0 * key::CLOCK_BASE), 0);
-        world.restart(id);
-    }
+    (1..=3).for_each(|id| world.restart(NodeId(id)));
     world.pass(3_000);
     assert_eq!(world.configuration.in_sync.len(), 3, "all replicas must be voters");
-    State::new(&world, budget, slow)
+    State::new(&world, budget)
 }
 
-const SMALL: Budget = Budget {
-    epochs: 3,
-    changes: 2,
-    writes: 1,
-    crashes: 1,
-};
-
-fn depth(normal: u8) -> u8 {
-    let wanted = std::env::var("MODEL_DEPTH").ok().and_then(|depth| depth.parse().ok());
-    wanted.unwrap_or(normal)
+/// Returns the number of reachable states, or a shortest path to a broken guarantee.
+fn search(first: State) -> Result<usize, String> {
+    let mut visited = BTreeSet::from([first.key()]);
+    let mut queue = VecDeque::from([first]);
+    while let Some(state) = queue.pop_front() {
+        for action in state.actions() {
+            let next = state.after(action);
+            if let Some(broken) = &next.broken {
+                return Err(format!("{broken} after {:?}", next.path));
+            }
+            if visited.insert(next.key()) {
+                queue.push_back(next);
+            }
+        }
+    }
+    Ok(visited.len())
 }
 
-fn cpu() -> u64 {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    text.split(' ').next().unwrap().parse::<u64>().unwrap() / 1_000_000
-}
-
-fn check(mode: Mode, slow: Option<NodeId>) {
-    let first = first_state(mode, SMALL, slow, |_| {});
-    let mut search = Search {
-        mode,
-        visited: BTreeMap::new(),
-        transitions: 0,
-    };
-    let depth = depth(5);
-    let start = cpu();
-    let found = search.explore(&first, depth);
-    println!(
-        "{mode}, depth {depth}: {} states, {} transitions {} ms CPU",
-        search.visited.len(),
-        search.transitions,
-        cpu() - start
-    );
-    if let Some(path) = found {
-        panic!("{mode}:\n{}", describe(&first, &path, mode));
+fn check(mode: Mode) {
+    let is_full = std::env::var_os("MODEL_FULL").is_some();
+    for budget in [RESTARTS, CHANGES, LOST_DISK] {
+        let budget = if is_full {
+            budget
+        } else {
+            Budget { epochs: 2, ..budget }
+        };
+        match search(first_state(mode, budget, |_| {})) {
+            Ok(states) => println!("{mode}, {budget:?}: {states} states"),
+            Err(broken) => panic!("{mode}, {budget:?}: {broken}"),
+        }
     }
 }
 
 #[test]
-fn raft_is_safe_in_all_short_histories() {
-    check(Mode::Raft, None);
+fn raft_is_safe_in_all_states() {
+    check(Mode::Raft);
 }
 
 #[test]
-fn paxos_is_safe_in_all_short_histories() {
-    check(Mode::Paxos, None);
+fn paxos_is_safe_in_all_states() {
+    check(Mode::Paxos);
+}
+
+#[cfg(feature = "planted-bugs")]
+#[test]
+fn the_search_finds_planted_bugs() {
+    use fulcrum_replication::ordered::planted::Bug;
+    for (bug, mode, budget) in [
+        (Bug::VoteTwice, Mode::Raft, CALM),
+        (Bug::VoteForBehind, Mode::Raft, RESTARTS),
+        (Bug::CommitInherited, Mode::Raft, RESTARTS),
+        (Bug::ChangeTooSoon, Mode::Raft, CHANGES),
+        (Bug::LeadWithLess, Mode::Paxos, RESTARTS),
+    ] {
+        let found = search(first_state(mode, budget, |world| world.bug = Some(bug)));
+        println!("{}: {found:?}", bug.name());
+        assert!(found.is_err(), "the search must find {}", bug.name());
+    }
 }

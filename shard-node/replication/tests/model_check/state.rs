@@ -1,39 +1,35 @@
-//! One state of the model: three cores, their disks and the messages in flight.
+//! One state of the model, and the actions that lead to the next one.
 
-use super::key::{Hash, Moment, key_of};
 use super::world::World;
 use super::world::disk::Disk;
 use fulcrum_replication::ordered::{Body, LogExtent, OrderedReplica};
-use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Options, Proposal, ProposalId, Replica};
-use fulcrum_types::{BootId, Epoch, GroupConfiguration, Index, LogPosition, Member, Mono, NodeId, Now, Role, WriteId};
+use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Options, Proposal, ProposalId, Replica, Status};
+use fulcrum_types::{BootId, DataId, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, Role};
 use std::collections::VecDeque;
-use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 
 /// After this time, in nanoseconds, all promises, leases and timeouts of a replica are over.
 const LONG: u64 = 60_000_000_000;
 /// Interval between heartbeats, in nanoseconds.
-const HEARTBEAT: u64 = 100_000_000;
+pub const HEARTBEAT: u64 = 1_000_000;
 const WALL: u64 = 1_000_000;
+/// Two replicas find their last common entry within this many round trips.
+const ROUND_TRIPS: usize = 6;
+const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// A replica with its disk and its clock. Each clock advances independently, because the checked guarantees must not
-/// depend on time.
+/// A replica with its disk and its clock. Each clock advances independently.
 #[derive(Clone)]
 pub struct Node {
     core: OrderedReplica,
-    disk: Disk,
+    pub disk: Disk,
+    pub status: Status,
+    pub boots: u64,
     clock: u64,
-    boots: u64,
-    /// Writes that are not durable yet. Between two actions, only the slow disk has such writes.
-    writes: VecDeque<(WriteId, LogChange)>,
-    through: WriteId,
-    outbox: Vec<(WriteId, NodeId, Message)>,
-    /// Epochs of all log entries, including those that are not durable.
-    log: Vec<Epoch>,
-    epoch: Epoch,
-    leads: bool,
-    ready: bool,
-    key: u64,
+    /// The newest list of replicas that it has received from the metadata store.
+    record: u64,
+    /// The last vote that it has received.
+    vote: Option<(Epoch, NodeId)>,
 }
 
 impl Node {
@@ -44,128 +40,118 @@ impl Node {
         }
     }
 
-    /// Updates the fields that are derived from the core.
-    fn observe(&mut self) {
-        let status = self.core.status(self.now());
-        self.epoch = status.epoch;
-        self.leads = status.role == Role::Primary;
-        self.ready = status.ready;
-        self.key = 0;
+    pub fn leads(&self) -> bool {
+        self.status.role == Role::Primary
     }
 
-    fn update_key(&mut self) {
-        let moment = Moment {
-            clock: self.clock,
-            through: self.through.0,
-        };
-        let pending = (&self.writes, &self.outbox);
-        self.key = key_of(&format!("{:?} {pending:?}", self.core), moment);
+    /// The epochs of all entries.
+    pub fn log(&self) -> Vec<Epoch> {
+        self.disk.log.iter().map(|e| e.position.epoch).collect()
     }
 
-    fn last_durable(&self) -> (Epoch, Index) {
-        let last = self.disk.log.last().map(|e| e.position).unwrap_or_default();
-        (last.epoch, last.index)
+    pub fn last_durable(&self) -> (Epoch, Index) {
+        (self.status.last.epoch, self.status.last.index)
     }
-}
 
-/// Everything that a replica sent to another one in its last step. Older messages on the same link are lost.
-#[derive(Clone)]
-pub struct Parcel {
-    from: NodeId,
-    to: NodeId,
-    messages: Vec<Message>,
-    key: u64,
+    /// Whether it is a candidate that has not won yet.
+    fn campaigns(&self, id: NodeId) -> bool {
+        let voted = self.disk.hard.as_ref().and_then(|hard| hard.voted);
+        voted == Some((self.status.epoch, id)) && self.status.configuration.epoch < self.status.epoch
+    }
+
+    /// A hash of everything that decides about votes, commits and changes of the voters.
+    fn key(&self) -> u64 {
+        let (mut hasher, status) = (DefaultHasher::new(), &self.status);
+        let c = &status.configuration;
+        (status.epoch, c.version, c.primary, &c.in_sync, &c.replicas).hash(&mut hasher);
+        let voted = self.disk.hard.as_ref().and_then(|hard| hard.voted);
+        let is_current = |(epoch, _): &(Epoch, NodeId)| *epoch == status.epoch && c.epoch < status.epoch;
+        (
+            voted.filter(|(epoch, _)| *epoch == status.epoch),
+            self.vote.filter(is_current),
+        )
+            .hash(&mut hasher);
+        (self.log(), self.disk.data, self.boots, self.record).hash(&mut hasher);
+        self.leads().then_some(status.commit).hash(&mut hasher);
+        status
+            .peers
+            .iter()
+            .for_each(|peer| peer.matched.max(status.commit).hash(&mut hasher));
+        hasher.finish()
+    }
 }
 
 /// How many events of each kind a path may still contain.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 pub struct Budget {
     /// The newest epoch.
     pub epochs: u64,
+    /// Changes of the list of replicas.
     pub changes: u8,
     pub writes: u8,
-    pub crashes: u8,
+    pub restarts: u8,
+    pub lost_disks: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
-    /// Delivers the message with this position in [`State::wire`].
-    Deliver(usize),
+    /// A primary or a candidate exchanges messages with a peer until the state of either changes. The `bool`
+    /// says whether the last response of the peer arrives.
+    Exchange(NodeId, NodeId, bool),
     /// All promises and timeouts of the replica end. A primary gives up its epoch. Any other replica campaigns for the
     /// epoch after the given epoch.
     Timeout(NodeId, Epoch),
-    /// The primary repeats what its peers lack.
-    Heartbeat(NodeId),
     Write(NodeId),
-    /// The first node is the primary. The second leaves the group, or returns to it.
+    /// The first node is a primary. It learns that the second one should leave the group, or return to it.
     Change(NodeId, NodeId),
-    /// The slow disk completes its next write.
-    Persist(NodeId),
-    /// The replica restarts. It loses the writes that are not durable.
     Restart(NodeId),
+    LoseDisk(NodeId),
 }
 
 #[derive(Clone)]
 pub struct State {
-    nodes: Vec<Rc<Node>>,
-    pub wire: Vec<Rc<Parcel>>,
-    /// What the current action has sent.
-    sent: Vec<Parcel>,
+    pub nodes: Vec<Rc<Node>>,
+    /// Messages of the current action, with their recipients. They are lost when the action ends.
+    sent: Vec<(NodeId, Message)>,
     budget: Budget,
-    record: GroupConfiguration,
-    slow: Option<NodeId>,
+    record: Rc<GroupConfiguration>,
     /// The incarnation that led each epoch.
-    led: Vec<(Epoch, NodeId, u64)>,
+    pub led: Vec<(Epoch, NodeId, u64)>,
     /// Epochs of the committed entries.
-    committed: Vec<Epoch>,
+    pub committed: Vec<Epoch>,
     options: Rc<Options>,
+    pub path: Vec<Action>,
     pub broken: Option<String>,
 }
 
 impl State {
     /// Creates the initial state from a world in which nothing is in flight.
-    pub fn new(world: &World, budget: Budget, slow: Option<NodeId>) -> Self {
-        let node = |node: &super::world::node::Node| {
-            let mut node = Node {
-                core: node.core.clone().expect("all replicas must run"),
-                disk: node.durable.clone(),
-                clock: node.now(world.time).mono.0,
-                boots: 0,
-                writes: VecDeque::new(),
-                through: node.durable_through,
-                outbox: Vec::new(),
-                log: node.volatile.log.iter().map(|e| e.position.epoch).collect(),
-                epoch: Epoch::ZERO,
-                leads: false,
-                ready: false,
-                key: 0,
-            };
-            node.observe();
-            node.update_key();
-            Rc::new(node)
+    pub fn new(world: &World, budget: Budget) -> Self {
+        let node = |node: &super::world::node::Node| Node {
+            core: node.core.clone().expect("all replicas must run"),
+            disk: node.durable.clone(),
+            status: node.status(world.time).expect("all replicas must run"),
+            boots: 0,
+            clock: node.now(world.time).mono.0,
+            record: 0,
+            vote: None,
         };
-        let nodes: Vec<Rc<Node>> = world.nodes.values().map(node).collect();
-        let committed = nodes[0].log.clone();
+        let nodes: Vec<Rc<Node>> = world.nodes.values().map(node).map(Rc::new).collect();
+        let led = world.checks.epochs_led.iter();
         Self {
+            committed: nodes[0].log(),
             nodes,
-            wire: Vec::new(),
             sent: Vec::new(),
             budget,
-            record: world.configuration.clone(),
-            slow,
-            led: world
-                .checks
-                .epochs_led
-                .iter()
-                .map(|(epoch, node)| (*epoch, *node, 0))
-                .collect(),
-            committed,
+            record: Rc::new(world.configuration.clone()),
+            led: led.map(|(epoch, node)| (*epoch, *node, 0)).collect(),
             options: Rc::new(world.options.clone()),
+            path: Vec::new(),
             broken: None,
         }
     }
 
-    fn node(&self, id: NodeId) -> &Rc<Node> {
+    pub fn node(&self, id: NodeId) -> &Rc<Node> {
         &self.nodes[id.0 as usize - 1]
     }
 
@@ -173,130 +159,120 @@ impl State {
         Rc::make_mut(&mut self.nodes[id.0 as usize - 1])
     }
 
-    fn fail(&mut self, what: String) {
-        self.broken.get_or_insert(what);
-    }
-
     pub fn key(&self) -> u64 {
-        let mut hash = Hash::NEW;
-        self.nodes.iter().for_each(|node| hash.add(&node.key.to_le_bytes()));
-        let rest = format!(
-            "{:?} {:?} {:?} {:?}",
-            self.budget, self.record.replicas, self.led, self.committed
-        );
-        hash.add(rest.as_bytes());
-        // The order of the messages does not matter.
-        self.wire
-            .iter()
-            .fold(hash.0, |sum, parcel| sum.wrapping_add(parcel.key))
+        let mut hasher = DefaultHasher::new();
+        self.nodes.iter().for_each(|node| node.key().hash(&mut hasher));
+        (self.budget, &self.record.replicas, &self.led, &self.committed).hash(&mut hasher);
+        hasher.finish()
     }
 
     // ---- actions ----
 
     pub fn actions(&self) -> Vec<Action> {
-        let mut actions: Vec<Action> = (0..self.wire.len()).map(Action::Deliver).collect();
-        let newest = self.nodes.iter().map(|n| n.epoch).max().unwrap_or_default();
-        let ids = || (1..=self.nodes.len() as u64).map(NodeId);
-        for id in ids() {
-            let node = self.node(id);
-            if !node.writes.is_empty() {
-                actions.push(Action::Persist(id));
-            }
-            if self.budget.crashes > 0 {
-                actions.push(Action::Restart(id));
-            }
-            if !node.leads {
-                // The candidate may have learned the newest epoch from the answers to its probes, or not.
-                let after = [node.epoch, newest];
-                let after = &after[usize::from(node.epoch == newest)..];
-                let allowed = after.iter().filter(|epoch| epoch.0 < self.budget.epochs);
-                actions.extend(allowed.map(|epoch| Action::Timeout(id, *epoch)));
-                continue;
-            }
-            actions.push(Action::Timeout(id, node.epoch));
-            if self.wire.iter().filter(|parcel| parcel.from == id).count() + 1 < self.nodes.len() {
-                actions.push(Action::Heartbeat(id));
-            }
-            if self.budget.writes > 0 && node.ready {
-                actions.push(Action::Write(id));
-            }
-            if self.budget.changes > 0 {
-                actions.extend(
-                    ids()
-                        .filter(|other| *other != id)
-                        .map(|other| Action::Change(id, other)),
-                );
-            }
+        IDS.into_iter().flat_map(|id| self.actions_of(id)).collect()
+    }
+
+    fn actions_of(&self, id: NodeId) -> Vec<Action> {
+        let (node, budget) = (self.node(id), self.budget);
+        let others = || IDS.into_iter().filter(move |other| *other != id);
+        let mut actions = Vec::new();
+        actions.extend((budget.restarts > 0).then_some(Action::Restart(id)));
+        actions.extend((budget.lost_disks > 0).then_some(Action::LoseDisk(id)));
+        if node.leads() || node.campaigns(id) {
+            actions.extend(others().flat_map(|peer| [false, true].map(|flag| Action::Exchange(id, peer, flag))));
         }
+        if !node.leads() {
+            // The answers to its probes can tell a candidate of any newer epoch.
+            let newest = self.nodes.iter().map(|n| n.status.epoch.0).max().unwrap_or_default();
+            let after = node.status.epoch.0..=newest.min(budget.epochs - 1);
+            actions.extend(after.map(|epoch| Action::Timeout(id, Epoch(epoch))));
+            return actions;
+        }
+        actions.push(Action::Timeout(id, node.status.epoch));
+        actions.extend((budget.writes > 0 && node.status.ready).then_some(Action::Write(id)));
+        actions.extend(
+            others()
+                .filter(|_| budget.changes > 0)
+                .map(|other| Action::Change(id, other)),
+        );
         actions
     }
 
     pub fn after(&self, action: Action) -> Self {
         let mut next = self.clone();
+        next.path.push(action);
         match action {
-            Action::Deliver(at) => {
-                let parcel = next.wire.remove(at);
-                next.deliver(&parcel);
-            }
+            Action::Exchange(id, peer, responds) => next.exchange(id, peer, responds),
             Action::Timeout(id, newest) => next.time_out(id, newest),
-            Action::Heartbeat(id) => {
-                next.change(id).clock += HEARTBEAT;
-                next.step(id, Input::Tick { disk_healthy: true });
-            }
-            Action::Write(id) => {
-                next.budget.writes -= 1;
-                let proposal = Proposal {
-                    id: ProposalId(u64::from(next.budget.writes)),
-                    command: bytes::Bytes::from_static(b"x"),
-                    ends_doubt: false,
-                    transactional: false,
-                };
-                let commands = vec![proposal];
-                next.step(id, Input::Propose { commands });
-            }
+            Action::Write(id) => next.write(id),
             Action::Change(primary, other) => next.change_replicas(primary, other),
-            Action::Persist(id) => {
-                let inputs = next.persist(id, 1);
-                inputs.into_iter().for_each(|input| next.step(id, input));
+            Action::Restart(id) => {
+                next.budget.restarts -= 1;
+                next.restart(id);
             }
-            Action::Restart(id) => next.restart(id),
+            Action::LoseDisk(id) => {
+                next.budget.lost_disks -= 1;
+                next.change(id).disk = Disk::new(DataId(1_000 + id.0));
+                next.restart(id);
+            }
         }
-        next.dispatch();
-        for node in next.nodes.iter_mut().filter(|node| node.key == 0) {
-            Rc::make_mut(node).update_key();
+        next.sent = Vec::new();
+        if next.options.mode == Mode::Raft {
+            next.check_future();
         }
         next
     }
 
-    fn deliver(&mut self, parcel: &Parcel) {
-        let (from, to) = (parcel.from, parcel.to);
-        for message in parcel.messages.clone() {
-            let asks_for_vote = matches!(message.body, Body::RequestVote { .. });
-            if asks_for_vote && !self.node(to).leads {
-                // The voter's promises are over.
-                self.change(to).clock += LONG;
+    fn exchange(&mut self, id: NodeId, peer: NodeId, responds: bool) {
+        let before = [id, peer].map(|id| self.node(id).key());
+        let has_changed = |state: &Self| [id, peer].map(|id| state.node(id).key()) != before;
+        for _ in 0..ROUND_TRIPS {
+            if self.sent.iter().all(|(to, _)| *to != peer) {
+                self.change(id).clock += HEARTBEAT;
+                self.step(id, Input::Tick { disk_healthy: true });
             }
-            self.step(to, Input::Receive { from, message });
+            self.deliver(id, peer);
+            if has_changed(self) && !responds {
+                return;
+            }
+            self.deliver(peer, id);
+            if has_changed(self) {
+                return;
+            }
         }
     }
 
-    /// The pre-vote only protects healthy epochs, so the model grants it always.
+    /// Delivers the messages of the last step to one replica. Stops after the first one that adds an entry there.
+    fn deliver(&mut self, from: NodeId, to: NodeId) {
+        let last = self.node(to).status.last;
+        for (_, message) in std::mem::take(&mut self.sent).into_iter().filter(|sent| sent.0 == to) {
+            match message.body {
+                // The voter's promises are over.
+                Body::RequestVote { .. } => self.change(to).clock += LONG,
+                Body::Vote { .. } => self.change(to).vote = Some((message.header.epoch, from)),
+                Body::Probe { .. } | Body::ProbeReply { .. } => continue,
+                _ => {}
+            }
+            self.step(to, Input::Receive { from, message });
+            if self.node(to).status.last != last {
+                return;
+            }
+        }
+    }
+
+    /// The pre-vote only protects healthy epochs, so the model always grants it.
     fn time_out(&mut self, id: NodeId, newest: Epoch) {
-        let led = self.node(id).leads;
+        let before = self.node(id).status.clone();
         self.change(id).clock += LONG;
         self.step(id, Input::Tick { disk_healthy: true });
-        let status = self.node(id).core.status(self.node(id).now());
-        if led {
-            return;
-        }
-        for voter in status.configuration.in_sync.iter().filter(|m| m.node != id) {
-            if self.node(id).epoch > status.epoch {
+        for voter in before.configuration.in_sync.iter().filter(|m| m.node != id) {
+            if before.role == Role::Primary || self.node(id).status.epoch > before.epoch {
                 return;
             }
             let header = Header {
                 mode_change: 0,
                 epoch: newest,
-                version: status.version,
+                version: before.version,
                 boot: BootId(0),
                 data: voter.data,
                 wall_ms: WALL,
@@ -306,48 +282,52 @@ impl State {
                 eligible: true,
                 healthy: true,
             };
-            let message = Message { header, body };
-            self.step(
-                id,
-                Input::Receive {
-                    from: voter.node,
-                    message,
-                },
-            );
+            let (from, message) = (voter.node, Message { header, body });
+            self.step(id, Input::Receive { from, message });
         }
+    }
+
+    fn write(&mut self, id: NodeId) {
+        self.budget.writes -= 1;
+        let commands = vec![Proposal {
+            id: ProposalId(u64::from(self.budget.writes)),
+            command: bytes::Bytes::from_static(b"x"),
+            ends_doubt: false,
+            transactional: false,
+        }];
+        self.step(id, Input::Propose { commands });
     }
 
     fn change_replicas(&mut self, primary: NodeId, other: NodeId) {
         self.budget.changes -= 1;
-        let revision = self.record.store_version().next();
-        let replicas = &mut self.record.replicas;
-        match replicas.contains(&other) {
-            true => replicas.retain(|id| *id != other),
-            false => replicas.push(other),
+        let mut record = (*self.record).clone();
+        match record.replicas.contains(&other) {
+            true => record.replicas.retain(|id| *id != other),
+            false => record.replicas.push(other),
         }
-        self.record = self.record.clone().stored_in(revision);
-        let configuration = self.record.clone();
-        self.step(primary, Input::Configuration { configuration });
+        record.replicas.sort_unstable();
+        self.record = Rc::new(record.stored_in(self.record.store_version().next()));
+        self.send_record(primary);
         self.step(primary, Input::Tick { disk_healthy: true });
     }
 
+    fn send_record(&mut self, id: NodeId) {
+        let configuration = (*self.record).clone();
+        self.change(id).record = configuration.store_version().0;
+        self.step(id, Input::Configuration { configuration });
+    }
+
     fn restart(&mut self, id: NodeId) {
-        self.budget.crashes -= 1;
         let options = Options {
             node: id,
             ..(*self.options).clone()
         };
-        let configuration = self.record.clone();
         let node = self.change(id);
         node.boots += 1;
         node.clock += LONG;
-        node.writes.clear();
-        node.outbox.clear();
-        node.through = WriteId::ZERO;
-        node.log = node.disk.log.iter().map(|e| e.position.epoch).collect();
         let boot = BootId(1_000 * node.boots + id.0);
         node.core = OrderedReplica::new(options, node.disk.restored(boot), node.now());
-        self.step(id, Input::Configuration { configuration });
+        self.send_record(id);
     }
 
     // ---- the runner of a core ----
@@ -358,177 +338,36 @@ impl State {
             let node = self.change(id);
             let mut effects = Vec::new();
             node.core.step(node.now(), input, &mut effects);
+            let status = node.core.status(node.now());
+            let before = std::mem::replace(&mut node.status, status).configuration.in_sync;
             if let Err(broken) = node.core.check_invariants() {
                 self.fail(format!("{id}: {broken}"));
             }
-            for effect in effects {
-                inputs.extend(self.run(id, effect));
-            }
-            if self.slow != Some(id) {
-                inputs.extend(self.persist(id, usize::MAX));
-            }
+            inputs.extend(effects.into_iter().filter_map(|effect| self.run(id, effect, &before)));
         }
-        let node = self.change(id);
-        node.observe();
         self.check_primary(id);
     }
 
-    /// Executes an effect. Returns the input that reports its completion, if any.
-    fn run(&mut self, id: NodeId, effect: Effect) -> Option<Input> {
+    /// Executes an effect. `before` are the voters before the step. Returns the input that reports its completion, if any.
+    fn run(&mut self, id: NodeId, effect: Effect, before: &[Member]) -> Option<Input> {
         match effect {
-            Effect::Write { id: write, change } => {
-                let log = &mut self.change(id).log;
-                match &change {
-                    LogChange::HardState(_) => {}
-                    LogChange::Append(entries) => log.extend(entries.iter().map(|e| e.position.epoch)),
-                    LogChange::Truncate { from } => log.truncate(from.prev().0 as usize),
+            Effect::Write { id: through, change } => {
+                match change {
+                    LogChange::HardState(_) | LogChange::Append(_) | LogChange::Truncate { .. } => {
+                        self.change(id).disk.apply(&change, None);
+                    }
                     other => self.fail(format!("{id} must not need {other:?}")),
                 }
-                self.change(id).writes.push_back((write, change));
+                return Some(Input::Persisted { through });
             }
-            Effect::Send { to, message, after } => match after {
-                Some(write) if write > self.node(id).through => self.change(id).outbox.push((write, to, message)),
-                _ => self.post(id, to, message),
-            },
+            Effect::Send { to, message, .. } => self.sent.push((to, message)),
             Effect::Commit { through } => {
                 self.check_commit(id, through);
                 return Some(Input::Applied { through });
             }
-            Effect::Acknowledge { through, .. } => self.check_acknowledged(id, through),
+            Effect::Acknowledge { through, .. } => self.check_acknowledged(id, through, before),
             _ => {}
         }
         None
-    }
-
-    /// Completes the first `count` writes of a disk, and sends the messages that waited for them.
-    fn persist(&mut self, id: NodeId, count: usize) -> Option<Input> {
-        let node = self.change(id);
-        let count = count.min(node.writes.len());
-        for (write, change) in node.writes.drain(..count) {
-            node.disk.apply(&change, None);
-            node.through = write;
-        }
-        let through = node.through;
-        let (ready, waiting) = std::mem::take(&mut node.outbox)
-            .into_iter()
-            .partition(|(write, ..)| *write <= through);
-        node.outbox = waiting;
-        let ready: Vec<(WriteId, NodeId, Message)> = ready;
-        ready
-            .into_iter()
-            .for_each(|(_, to, message)| self.post(id, to, message));
-        (count > 0).then_some(Input::Persisted { through })
-    }
-
-    fn post(&mut self, from: NodeId, to: NodeId, message: Message) {
-        if matches!(message.body, Body::Probe { .. } | Body::ProbeReply { .. }) {
-            return;
-        }
-        match self.sent.iter_mut().find(|parcel| parcel.to == to) {
-            Some(parcel) => parcel.messages.push(message),
-            None => self.sent.push(Parcel {
-                from,
-                to,
-                messages: vec![message],
-                key: 0,
-            }),
-        }
-    }
-
-    /// Puts the messages of an action on their links.
-    fn dispatch(&mut self) {
-        let moment = Moment { clock: 0, through: 0 };
-        for mut parcel in std::mem::take(&mut self.sent) {
-            parcel.key = key_of(&format!("{} {} {:?}", parcel.from, parcel.to, parcel.messages), moment);
-            self.wire
-                .retain(|other| (other.from, other.to) != (parcel.from, parcel.to));
-            self.wire.push(Rc::new(parcel));
-        }
-    }
-
-    // ---- checks ----
-
-    /// Each epoch has one primary, in one incarnation. It holds everything that was committed before.
-    fn check_primary(&mut self, id: NodeId) {
-        let node = self.node(id).clone();
-        if !node.leads {
-            return;
-        }
-        let this = (node.epoch, id, node.boots);
-        match self.led.iter().find(|(epoch, ..)| *epoch == node.epoch) {
-            Some(known) if *known == this => {}
-            Some(known) => self.fail(format!("{this:?} and {known:?} lead the same epoch")),
-            None => {
-                self.led.push(this);
-                if !node.log.starts_with(&self.committed) {
-                    self.fail(format!("{id} leads {} without all committed entries", node.epoch));
-                }
-            }
-        }
-    }
-
-    /// A committed position never changes.
-    fn check_commit(&mut self, id: NodeId, through: Index) {
-        let log = self.node(id).log.clone();
-        let through = through.0 as usize;
-        let both = through.min(self.committed.len());
-        if log.len() < through || log[..both] != self.committed[..both] {
-            let committed = &self.committed;
-            self.fail(format!(
-                "{id} commits {through} entries of {log:?}, but {committed:?} are committed"
-            ));
-        } else if through > self.committed.len() {
-            self.committed = log[..through].to_vec();
-        }
-    }
-
-    /// An acknowledged entry is durable on a majority of the voters.
-    fn check_acknowledged(&mut self, id: NodeId, through: Index) {
-        let node = self.node(id);
-        let voters = node.core.status(node.now()).configuration.in_sync;
-        let epoch = node.log.get(through.prev().0 as usize).copied().unwrap_or_default();
-        let position = LogPosition { epoch, index: through };
-        let holds = |m: &&Member| self.node(m.node).disk.data == m.data && self.node(m.node).disk.holds(position);
-        if voters.iter().filter(holds).count() * 2 <= voters.len() {
-            self.fail(format!("{id} acknowledges {position}, which no majority has on disk"));
-        }
-    }
-
-    /// In `raft`, only a replica with all committed entries could win an election, even if all replicas restarted now.
-    pub fn check_future(&mut self) {
-        let committed = self.committed.clone();
-        for (at, candidate) in self.nodes.clone().iter().enumerate() {
-            let log = candidate.disk.log.iter().map(|e| e.position.epoch);
-            let hard = candidate.disk.hard.as_ref();
-            let Some(configuration) = hard.map(|h| &h.configuration) else {
-                continue;
-            };
-            if log.take(committed.len()).eq(committed.iter().copied()) {
-                continue;
-            }
-            let would_vote = |m: &&Member| {
-                let voter = self.node(m.node);
-                let version = voter.disk.hard.as_ref().map(|h| h.configuration.version);
-                let is_behind =
-                    version > Some(configuration.version) || voter.last_durable() > candidate.last_durable();
-                voter.disk.data == m.data && (m.node.0 as usize == at + 1 || !is_behind)
-            };
-            let me = configuration.in_sync.iter().any(|m| m.node.0 as usize == at + 1);
-            if me && configuration.in_sync.iter().filter(would_vote).count() * 2 > configuration.in_sync.len() {
-                return self.fail(format!("n{} could win without all of {committed:?}", at + 1));
-            }
-        }
-    }
-}
-
-impl fmt::Display for Parcel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} -> {}:", self.from, self.to)?;
-        for message in &self.messages {
-            let body = format!("{:?}", message.body);
-            let kind = body.split([' ', '{']).next().unwrap_or_default();
-            write!(f, " {kind} in {}", message.header.epoch)?;
-        }
-        Ok(())
     }
 }
