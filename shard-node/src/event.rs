@@ -104,6 +104,8 @@ pub enum Event {
     ForcePromotion {
         /// The group.
         group: GroupId,
+        /// The configuration whose members are known to be lost.
+        checked: ConfigVersion,
     },
 }
 

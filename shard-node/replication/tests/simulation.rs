@@ -4,7 +4,7 @@
 //! clocks drift within the bound. The metadata store answers late or never. Invariants are checked after every step. In
 //! the end all faults are repaired, and the group must make progress.
 //!
-//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 200). With the
+//! `SIM_SEED=n` replays one seed and prints its trace. `SIM_SEEDS=n` sets the number of seeds (default 1,000). With the
 //! feature `planted-bugs`, `SIM_BUG=name` looks for one bug only.
 
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
@@ -49,6 +49,11 @@ impl Simulation {
     fn build(seed: u64, mode: Mode, prepare: impl FnOnce(&mut World)) -> Self {
         let mut rng = Rng::new(seed ^ (mode as u64) << 40);
         let nodes = if rng.chance(70) { 3 } else { 2 + rng.below(3) };
+        let nodes = match seed % 20 {
+            4 | 5 if mode.is_voting() => 5,
+            18 if mode.is_voting() => 7,
+            _ => nodes,
+        };
         let mut options = Options::new(GroupId(1), NodeId(1), mode);
         options.min_in_sync = 1 + rng.below(2) as usize;
         options.retain_bytes = 200 + rng.below(3000) as usize;
@@ -271,9 +276,17 @@ impl Simulation {
                 let mut members = w.configuration.in_sync.iter();
                 w.late.is_empty() && members.any(|m| m.node != id && is_intact(m))
             }
-            // The primary must not be about to remove voters, because the others could then be too few.
-            Mode::Raft | Mode::Paxos => self.has_intact_voters(3) && w.configuration.replicas.len() == self.ids.len(),
+            Mode::Raft | Mode::Paxos => self.has_intact_voters(3) && !self.may_remove_voters(),
         }
+    }
+
+    /// Whether a present or future primary could remove a voter, because it knows a list of replicas without it. Two
+    /// voters do not survive the loss of a disk.
+    fn may_remove_voters(&self) -> bool {
+        let w = &self.world;
+        let received = w.nodes.values().filter_map(|node| node.record.clone());
+        let mut lists = received.chain(self.configurations()).chain([w.configuration.clone()]);
+        lists.any(|c| c.replicas.len() < self.ids.len())
     }
 
     /// Loses the disk of a node, if the group can survive that.
@@ -582,7 +595,15 @@ fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activi
 }
 
 /// Seeds that once found bugs. They always run.
-const REGRESSIONS: [(u64, Mode); 8] = [
+const REGRESSIONS: [(u64, Mode); 14] = [
+    // A replica crashed while it installed a snapshot, and then applied an entry that was never committed.
+    (68_721, Mode::Paxos),
+    // A disk was lost while the primary reduced the voters to two (a bug of the simulation).
+    (48_152, Mode::Raft),
+    (53_017, Mode::Raft),
+    (53_976, Mode::Paxos),
+    (89_932, Mode::Paxos),
+    (92_807, Mode::Paxos),
     // After a snapshot from a voter, the winner fetched entries from two voters in turn, forever.
     (50_246, Mode::Paxos),
     // A replica won a newer epoch with an entry of an older one, and the loss certificate never became complete.
@@ -606,7 +627,7 @@ fn run(mode: Mode) {
         holds(seed, mode, true).expect("the invariants must hold");
         return;
     }
-    let seeds = variable("SIM_SEEDS").unwrap_or(200);
+    let seeds = variable("SIM_SEEDS").unwrap_or(1_000);
     let (mut activity, mut broken) = (Activity::default(), Vec::new());
     let found_before = REGRESSIONS.iter().filter(|(_, m)| *m == mode).map(|(seed, _)| *seed);
     for seed in found_before.chain(1..=seeds) {

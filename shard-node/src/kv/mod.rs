@@ -144,9 +144,9 @@ impl KeyValueService {
         from: NodeId,
         message: Message,
     ) -> Result<(), ReplicaFault> {
-        let must_refresh = self.log.receive(now, from, message);
+        self.log.receive(now, from, message);
         self.drain(node, now)?;
-        if must_refresh || !self.log.is_settled(&node.io) {
+        if self.log.needs_refresh(&node.io) {
             self.refresh(node, now);
         }
         Ok(())
@@ -166,7 +166,7 @@ impl KeyValueService {
             return Ok(());
         }
         self.drain(node, now)?;
-        if !self.log.is_settled(&node.io) {
+        if self.log.needs_refresh(&node.io) {
             self.refresh(node, now);
         }
         Ok(())

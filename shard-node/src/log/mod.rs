@@ -14,6 +14,7 @@
 mod failover;
 mod history;
 mod io;
+mod pending_writes;
 mod run;
 mod snapshots;
 mod status;
@@ -21,20 +22,20 @@ mod voters;
 
 pub(crate) use io::{NodeIo, ReplicaFault};
 
-use crate::storage::{BatchId, Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
+use crate::storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
 use failover::Failover;
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{
     Answered, Effect, Input, Message, Proposal, ProposalError, ProposalId, ReadId, ReadWanted, Replica, Restored,
 };
 use fulcrum_types::{
-    BootId, ConfigVersion, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
-    WriteId,
+    BootId, DataId, Entry, Fsync, GroupId, Index, LogPosition, Mode, Mono, NodeId, Now, ReplicatedTime,
 };
 use history::History;
+use pending_writes::PendingWrites;
 use snapshots::Transfers;
 use status::CoreStatus;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 use voters::VoterContacts;
 
@@ -98,18 +99,11 @@ pub(crate) struct ReplicatedLog {
     /// As in the last hard state. The core sets a new value when it detects that its disk is an older copy.
     reverted_from: DataId,
     fsync: Fsync,
-    /// Writes of the core that are not durable yet, with the batches that contain them.
-    written: VecDeque<(WriteId, BatchId)>,
-    /// The last write of the core that is durable.
-    persisted: WriteId,
-    /// Messages that wait until a write is durable.
-    held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
+    pending: PendingWrites,
     transfers: Transfers,
     last_status: CoreStatus,
     failover: Failover,
     contacts: VoterContacts,
-    /// Configuration version of the last message received.
-    seen_version: ConfigVersion,
     /// Inputs for the core, in order.
     inputs: VecDeque<Input>,
     /// Effects of the core that were not run yet. The next one is last.
@@ -155,13 +149,10 @@ impl ReplicatedLog {
             commit: start.applied,
             reverted_from,
             fsync: start.fsync,
-            written: VecDeque::new(),
-            persisted: WriteId::ZERO,
-            held: BTreeMap::new(),
+            pending: PendingWrites::default(),
             transfers: Transfers::default(),
             failover: Failover::new(now.mono),
             contacts: VoterContacts::new(start.grace),
-            seen_version: ConfigVersion::ZERO,
             inputs: VecDeque::new(),
             effects: Vec::new(),
         }
@@ -191,22 +182,16 @@ impl ReplicatedLog {
         self.input(Input::ExpiryTick { due });
     }
 
-    /// Processes a message from another replica. Returns true if the caller must call [`ReplicatedLog::refresh`] even
-    /// when the role is settled.
-    pub(crate) fn receive(&mut self, now: Now, from: NodeId, message: Message) -> bool {
-        let header = message.header;
+    /// Processes a message from another replica.
+    pub(crate) fn receive(&mut self, now: Now, from: NodeId, message: Message) {
         let is_from_primary = matches!(message.body, Body::Append { .. } | Body::TakeOver { .. });
         if is_from_primary && self.last_status.primary == Some(from) {
             self.failover.heard_primary(now.mono);
         }
         if self.last_status.mode.is_voting() {
-            self.contacts.note(from, header.data, now.mono);
+            self.contacts.note(from, message.header.data, now.mono);
         }
-        let is_news = header.epoch > self.last_status.epoch || header.version != self.seen_version;
-        let is_news = is_news || header.mode_change != self.last_status.mode_change;
-        self.seen_version = header.version;
         self.input(Input::Receive { from, message });
-        is_news
     }
 
     /// Returns the next event for the service, or none if the core has nothing left to do.

@@ -82,9 +82,9 @@ impl ReplicatedLog {
     }
 
     fn send(&mut self, io: &mut NodeIo, to: NodeId, message: Message, after: Option<WriteId>) {
-        let must_wait = after.filter(|write| *write > self.persisted && !io.bugs.has(Bug::SendBeforePersisted));
+        let must_wait = after.filter(|write| self.pending.is_pending(*write) && !io.bugs.has(Bug::SendBeforePersisted));
         match must_wait {
-            Some(write) => self.held.entry(write).or_default().push((to, message)),
+            Some(write) => self.pending.hold(write, to, message),
             None => io.out.push(Output::Send {
                 to,
                 group: self.id,
@@ -94,6 +94,11 @@ impl ReplicatedLog {
     }
 
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
+        // Epoch, configuration and data id are part of the hard state, and the role follows from them.
+        self.last_status.is_outdated |= matches!(
+            change,
+            LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. }
+        );
         let event = self.note(io, change);
         self.store.change(&mut io.store, change)?;
         let needed = match change {
@@ -105,7 +110,7 @@ impl ReplicatedLog {
             _ => durability(self.fsync),
         };
         let batch = io.store.require(needed);
-        self.written.push_back((id, batch));
+        self.pending.add(id, batch);
         Ok(event)
     }
 
@@ -150,7 +155,8 @@ impl ReplicatedLog {
                 let snapshot = Some(meta.position);
                 return Some(LogEvent::StateReplaced { snapshot });
             }
-            LogChange::DropState => {
+            LogChange::DropState { .. } => {
+                self.reverted_from = DataId::ZERO;
                 self.history = Default::default();
                 self.unapplied.clear();
                 self.commit = Index::ZERO;
@@ -174,22 +180,13 @@ impl ReplicatedLog {
 
     /// Sends the messages that waited for writes in this storage batch. Returns whether the core has to be stepped.
     pub(crate) fn batch_done(&mut self, io: &mut NodeIo, done: BatchId) -> bool {
-        let mut through = None;
-        while let Some((write, _)) = self.written.front().filter(|(_, batch)| *batch <= done) {
-            through = Some(*write);
-            self.written.pop_front();
-        }
-        let Some(through) = through else { return false };
-        self.persisted = through;
-        while let Some(first) = self.held.first_entry().filter(|e| *e.key() <= through) {
-            for (to, message) in first.remove() {
-                io.out.push(Output::Send {
-                    to,
-                    group: self.id,
-                    message,
-                });
-            }
-        }
+        let Some(through) = self.pending.complete(done) else {
+            return false;
+        };
+        let group = self.id;
+        let released = self.pending.release();
+        io.out
+            .extend(released.map(|(to, message)| Output::Send { to, group, message }));
         self.input(Input::Persisted { through });
         true
     }

@@ -23,6 +23,8 @@ pub(crate) struct CoreStatus {
     /// In `raft` and `paxos`: the silent voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
     in_sync: Vec<NodeId>,
+    /// The core has changed its hard state since this status was read.
+    pub(super) is_outdated: bool,
 }
 
 impl CoreStatus {
@@ -38,6 +40,7 @@ impl CoreStatus {
             needs_forced_start: status.needs_forced_start,
             missing_voters: Vec::new(),
             in_sync: status.configuration.in_sync.iter().map(|m| m.node).collect(),
+            is_outdated: false,
         }
     }
 
@@ -76,13 +79,13 @@ impl ReplicatedLog {
         status.role == Role::Primary && status.epoch == epoch && status.ready && status.lease_left.is_some()
     }
 
-    /// Whether only a new epoch or configuration can change the role. During a takeover, any step of the core can
-    /// change it.
-    pub(crate) fn is_settled(&self, io: &NodeIo) -> bool {
-        let leads = self.is_primary() && self.last_status.ready;
-        // In `raft` and `paxos`, a vote of a peer or a completed write can end an election.
-        let elects = self.last_status.mode.is_voting() && self.last_status.primary.is_none();
-        leads || (self.last_status.primary != Some(io.node) && !elects)
+    /// Whether the last steps of the core may have changed the role. During a takeover, any step can change it.
+    pub(crate) fn needs_refresh(&self, io: &NodeIo) -> bool {
+        let status = &self.last_status;
+        let leads = self.is_primary() && status.ready;
+        // A message can reveal the primary. In `raft` and `paxos`, a vote or a completed write can end an election.
+        let takes_over = status.primary.is_none_or(|primary| primary == io.node) && !leads;
+        status.is_outdated || takes_over
     }
 
     /// The primary to ask instead of this replica, if known.

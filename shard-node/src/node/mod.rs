@@ -165,7 +165,7 @@ impl Node {
             } => self.control(now, group, Input::CasOutcome { attempt, outcome }),
             Event::LeaseGone { group, node } => self.control(now, group, Input::LeaseGone { node }),
             Event::HandOver { group, to } => self.control(now, group, Input::HandOver { to }),
-            Event::ForcePromotion { group } => self.control(now, group, Input::ForcePromotion),
+            Event::ForcePromotion { group, checked } => self.control(now, group, Input::ForcePromotion { checked }),
             Event::Drain => {
                 for group in self.replicas.keys().copied().collect::<Vec<_>>() {
                     self.control(now, group, Input::Leave);

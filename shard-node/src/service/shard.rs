@@ -185,7 +185,8 @@ impl internal::shard_server::Shard for ShardService {
         let (node, replica) = self.context.replica(group).await?;
         may_force(group, replica.mode, node, &replica.core, &dead)
             .map_err(|reason| error_to_status(&RequestError::Invalid { reason }))?;
-        self.context.inbox.event(Event::ForcePromotion { group });
+        let checked = replica.core.version;
+        self.context.inbox.event(Event::ForcePromotion { group, checked });
         Ok(Response::new(internal::ForceStartResponse {}))
     }
 }

@@ -263,16 +263,22 @@ impl GroupStore {
                 certificates::note_never_led(store, self.group, *last, &never_led);
             }
             LogChange::Diverged(divergence) => certificates::record(store, self.group, divergence)?,
-            LogChange::InstallSnapshot { transfer, meta } => {
+            LogChange::InstallSnapshot {
+                transfer,
+                meta,
+                hard_state,
+            } => {
                 let base = LogBase {
                     position: meta.position,
                     time: meta.time,
                 };
                 let staging = self.staging.take();
                 let generation = Staging::finish(staging, store, self.group, *transfer, base)?;
+                self.put_hard_state(store, hard_state);
                 self.replace_state(store, generation, base)?;
             }
-            LogChange::DropState => {
+            LogChange::DropState { hard_state } => {
+                self.put_hard_state(store, hard_state);
                 let generation = self.take_fresh();
                 self.replace_state(store, generation, LogBase::default())?;
             }

@@ -395,7 +395,9 @@ fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
     options.retry_after = heartbeat * rng.range(1, 4) as u32;
     options.append_bytes = rng.one_of(&[200, 2_000, 512 * 1024]);
     options.in_flight_bytes = options.append_bytes * rng.range(1, 8) as usize;
-    options.retain_bytes = rng.one_of(&[0, 500, 4_000, 4 * 1024 * 1024]);
+    // A learner copies one send window per round trip. It must be able to copy the whole log during the recovery.
+    let copied_in_time = options.in_flight_bytes * 200;
+    options.retain_bytes = rng.one_of(&[0, 500, 4_000, 4 * 1024 * 1024]).min(copied_in_time);
     options.waiting_max = rng.one_of(&[4, 32, 10_000]);
     // The default of 30 s exceeds the time that a run has for its recovery.
     options.slow.return_after = Duration::from_secs(2);

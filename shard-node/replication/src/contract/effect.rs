@@ -115,7 +115,7 @@ pub enum LogChange {
         /// The replica that had won the epoch before `first`, if known.
         before: Option<Member>,
     },
-    /// Replaces the state by the staged snapshot and empties the log, atomically.
+    /// Replaces the state by the staged snapshot, empties the log and stores the hard state, atomically.
     ///
     /// The runner must discard all unused read permits and ask again. This also applies to [`LogChange::DropState`].
     InstallSnapshot {
@@ -123,13 +123,18 @@ pub enum LogChange {
         transfer: TransferId,
         /// Position, time and history of the snapshot.
         meta: SnapshotMeta,
+        /// The new hard state. Its commit index and its epochs are wrong for the old log, so it must not become durable
+        /// before the snapshot.
+        hard_state: HardState,
     },
     /// Deletes state and log, because this replica diverged below its commit index. The replica is rebuilt as a
     /// learner.
     ///
-    /// The hard state written just before contains a new data id. From then on, the replica must start with that id
-    /// (rule 5).
-    DropState,
+    /// The runner stores the hard state atomically with the deletion.
+    DropState {
+        /// The new hard state. It contains a new data id, with which the replica must start from then on (rule 5).
+        hard_state: HardState,
+    },
 }
 
 /// Permission to serve a read.

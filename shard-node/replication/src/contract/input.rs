@@ -5,7 +5,8 @@ use super::message::Message;
 use super::status::HardState;
 use bytes::Bytes;
 use fulcrum_types::{
-    BootId, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime, WriteId,
+    BootId, ConfigVersion, DataId, Entry, GroupConfiguration, Index, LogPosition, ModeChange, NodeId, ReplicatedTime,
+    WriteId,
 };
 use std::time::Duration;
 
@@ -202,5 +203,8 @@ pub enum Input {
     Leave,
     /// Starts the group from this replica, although it is not in the in-sync set. An operator may command this only if
     /// no member of the set can return with its data. Acknowledged writes can be lost.
-    ForcePromotion,
+    ForcePromotion {
+        /// The configuration whose members are known to be lost. The core ignores the input if another one is in force.
+        checked: ConfigVersion,
+    },
 }

@@ -8,7 +8,7 @@ use super::body::{Body, LogExtent};
 use super::core::OrderedReplica;
 use super::voting::election::Election;
 use crate::contract::{Effect, Header, ProbedReplica};
-use fulcrum_types::{DataId, Epoch, LogPosition, Member, Mono, NodeId, Now};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, LogPosition, Member, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By how much a forced start of a voting group raises the epoch.
@@ -29,9 +29,19 @@ pub(super) struct Campaign {
     pub(super) reached: Option<BTreeSet<NodeId>>,
     /// A peer with a shorter log has sent a probe, so this replica campaigns without waiting for its rank.
     pub(super) triggered_by_peer: bool,
-    /// Data id and log extent that other nodes have reported since the last heartbeat of a primary, and when.
-    pub(super) seen: BTreeMap<NodeId, (DataId, LogExtent, Mono)>,
+    /// What other nodes have reported since the last heartbeat of a primary.
+    pub(super) seen: BTreeMap<NodeId, PeerReport>,
     pub(super) next_search: Mono,
+}
+
+/// What a peer has reported about itself in a probe, or in the answer to one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PeerReport {
+    pub(super) data: DataId,
+    /// The newest configuration that the peer knows.
+    pub(super) version: ConfigVersion,
+    pub(super) extent: LogExtent,
+    received: Mono,
 }
 
 /// Probes to the other members, and their answers so far.
@@ -57,6 +67,16 @@ impl Campaign {
     /// Whether the primary hands over to this replica.
     pub(super) fn is_planned(&self) -> bool {
         self.given_up_at.is_some()
+    }
+
+    fn note_report(&mut self, now: Mono, from: NodeId, header: Header, extent: LogExtent) {
+        let report = PeerReport {
+            data: header.data,
+            version: header.version,
+            extent,
+            received: now,
+        };
+        self.seen.insert(from, report);
     }
 
     /// Resets the campaign, because a primary sent a heartbeat or a new epoch began.
@@ -160,7 +180,7 @@ impl OrderedReplica {
         theirs: LogExtent,
         effects: &mut Vec<Effect>,
     ) {
-        self.backup.campaign.seen.insert(from, (header.data, theirs, now.mono));
+        self.backup.campaign.note_report(now.mono, from, header, theirs);
         let healthy = self.is_healthy(now.mono);
         if self.primary.is_some() {
             self.send_configuration(now, from, effects);
@@ -204,8 +224,7 @@ impl OrderedReplica {
         reply: Reply,
         effects: &mut Vec<Effect>,
     ) {
-        let report = (header.data, reply.extent, now.mono);
-        self.backup.campaign.seen.insert(from, report);
+        self.backup.campaign.note_report(now.mono, from, header, reply.extent);
         if self.is_voting() && header.version < self.hard.configuration.version {
             // The peer can be a new voter that does not know the newest voters yet.
             self.send_configuration(now, from, effects);
@@ -228,13 +247,13 @@ impl OrderedReplica {
             return Vec::new();
         }
         let seen = self.backup.campaign.seen.iter();
-        let recent = seen.filter(|(_, (.., at))| now.since(*at) <= self.options.grace * 2);
-        let probed = recent.map(|(node, (data, extent, _))| ProbedReplica {
+        let recent = seen.filter(|(_, report)| now.since(report.received) <= self.options.grace * 2);
+        let probed = recent.map(|(node, report)| ProbedReplica {
             member: Member {
                 node: *node,
-                data: *data,
+                data: report.data,
             },
-            last: extent.last,
+            last: report.extent.last,
         });
         probed.collect()
     }
@@ -259,7 +278,7 @@ impl OrderedReplica {
     fn lost_its_data(&self, member: &Member) -> bool {
         match self.backup.campaign.seen.get(&member.node) {
             _ if member.node == self.me.node => member.data != self.me.data,
-            Some((data, ..)) => *data != member.data,
+            Some(report) => report.data != member.data,
             None => false,
         }
     }
@@ -282,6 +301,28 @@ impl OrderedReplica {
         self.hard.forced = self.next_forced_epoch();
         self.backup.campaign.forced = true;
         self.persist_hard_state(effects);
+    }
+
+    /// Updates a forced start for the configuration `next`, and cancels it if it is obsolete. Call it before `next` is in force.
+    ///
+    /// A forced start gives up the data of the members that were known when it was decided. Other members may still have
+    /// their data, so the decision must not apply to them.
+    pub(super) fn review_forced_start(&mut self, next: &GroupConfiguration) {
+        let current = &self.hard.configuration;
+        self.backup.campaign.forced &= next.in_sync == current.in_sync;
+        let is_won = next.primary == Some(self.me.node);
+        if is_won && self.is_voting() && (self.hard.epoch.next()..self.hard.forced).contains(&next.epoch) {
+            // The proposal of an earlier forced start has succeeded late. It needs a certificate as well.
+            self.hard.forced = next.epoch;
+        }
+        // If the winner's start was also forced, its next heartbeat says so.
+        let began = (current.epoch.next()..=next.epoch).contains(&self.hard.forced);
+        let is_lost = began && !is_won;
+        // A voting group changes its configuration without the metadata store, so a proposal can still succeed there.
+        let is_cancelled = self.hard.forced > next.epoch && !self.backup.campaign.forced && !self.is_voting();
+        if is_lost || is_cancelled {
+            self.hard.forced = Epoch::ZERO;
+        }
     }
 
     /// The epoch that a forced start begins.

@@ -352,8 +352,9 @@ impl OrderedReplica {
         self.backup.matched = Index::ZERO;
         self.backup.incoming = None;
         self.backup.staleness = super::staleness::Staleness::default();
-        self.persist_hard_state(effects);
-        let id = self.write(LogChange::DropState, effects);
+        let hard_state = self.updated_hard_state();
+        let id = self.write(LogChange::DropState { hard_state }, effects);
+        self.disk.wrote_hard_state(id);
         self.disk.replaced(id, Index::ZERO);
     }
 }

@@ -361,16 +361,11 @@ impl OrderedReplica {
         if configuration.version <= self.hard.configuration.version || fenced {
             return;
         }
+        self.review_forced_start(&configuration);
         self.open_certificate(&configuration, effects);
         self.note_leaseless(&configuration, effects);
         self.note_missed(&configuration, effects);
         self.note_failover(now, &configuration);
-        let ordered = self.hard.configuration.epoch.next()..=configuration.epoch;
-        if ordered.contains(&self.hard.forced) && configuration.primary != Some(self.me.node) {
-            // Another replica won the epoch that this replica's forced start would have begun. If the winner's start
-            // was also forced, its next heartbeat says so.
-            self.hard.forced = Epoch::ZERO;
-        }
         self.changes.moved();
         if configuration.epoch > self.hard.epoch {
             self.step_down("a newer epoch began", effects);
@@ -406,11 +401,17 @@ impl OrderedReplica {
     }
 
     pub(super) fn persist_hard_state(&mut self, effects: &mut Vec<Effect>) {
+        let change = LogChange::HardState(self.updated_hard_state());
+        let id = self.write(change, effects);
+        self.disk.wrote_hard_state(id);
+    }
+
+    /// The hard state with the current commit index and the epochs of the current log.
+    pub(super) fn updated_hard_state(&mut self) -> HardState {
         self.hard.commit = self.commit;
         self.hard.epoch_starts.clear();
         self.hard.epoch_starts.extend_from_slice(self.log.starts());
-        let id = self.write(LogChange::HardState(self.hard.clone()), effects);
-        self.disk.wrote_hard_state(id);
+        self.hard.clone()
     }
 
     pub(super) fn write(&mut self, change: LogChange, effects: &mut Vec<Effect>) -> WriteId {
@@ -564,7 +565,10 @@ impl Replica for OrderedReplica {
             Input::Leave => self.on_leave(now, effects),
             Input::HandOver { to } => self.on_hand_over(now, to, effects),
             Input::LeaseGone { node } => self.on_lease_gone(node),
-            Input::ForcePromotion => self.on_force(now, effects),
+            Input::ForcePromotion { checked } if checked == self.hard.configuration.version => {
+                self.on_force(now, effects)
+            }
+            Input::ForcePromotion { .. } => {}
         }
     }
 

@@ -105,7 +105,7 @@ impl OrderedReplica {
     fn has_reverted(&self, member: Member) -> bool {
         let reverted_from = match self.backup.campaign.seen.get(&member.node) {
             _ if member.node == self.me.node => self.hard.reverted_from,
-            Some((_, extent, _)) => extent.reverted_from,
+            Some(report) => report.extent.reverted_from,
             None => return false,
         };
         reverted_from == member.data
@@ -125,7 +125,8 @@ impl OrderedReplica {
     }
 
     /// The replica that starts the group without an operator after the disks of all members have reverted. It has the
-    /// most advanced log of all replicas. None if a replica has not answered, because it may hold more.
+    /// most advanced log of all replicas. None if a replica has not answered, because it may hold more. Also none if a
+    /// replica knows a newer configuration, because that may list members with intact disks.
     pub(super) fn starter_after_reversion(&self) -> Option<NodeId> {
         let c = &self.hard.configuration;
         if c.in_sync.is_empty() || !self.has_too_many_reverted() {
@@ -133,8 +134,9 @@ impl OrderedReplica {
         }
         let mut newest = (advanced(self.log.last()), Reverse(self.me.node));
         for node in self.peers() {
-            let (_, extent, _) = self.backup.campaign.seen.get(&node)?;
-            newest = newest.max((advanced(extent.last), Reverse(node)));
+            let report = self.backup.campaign.seen.get(&node);
+            let report = report.filter(|report| report.version <= c.version)?;
+            newest = newest.max((advanced(report.extent.last), Reverse(node)));
         }
         let (_, Reverse(node)) = newest;
         Some(node).filter(|node| c.replicas.contains(node))

@@ -282,8 +282,13 @@ impl OrderedReplica {
         self.log.reset(position, meta.time, &meta.epoch_starts);
         self.commit = position.index;
         self.applied = position.index;
-        self.persist_hard_state(effects);
-        let id = self.write(LogChange::InstallSnapshot { transfer, meta }, effects);
+        let change = LogChange::InstallSnapshot {
+            transfer,
+            meta,
+            hard_state: self.updated_hard_state(),
+        };
+        let id = self.write(change, effects);
+        self.disk.wrote_hard_state(id);
         self.disk.replaced(id, position.index);
         self.backup.matched = position.index;
         self.acknowledge(now, effects);

@@ -174,7 +174,12 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
         }
         "force" => {
             world.checks.forced = true;
-            world.step(node(rest.first())?, Input::ForcePromotion);
+            let id = node(rest.first())?;
+            let checked = world.nodes[&id]
+                .status(world.time)
+                .map(|s| s.version)
+                .unwrap_or_default();
+            world.step(id, Input::ForcePromotion { checked });
             world.settle();
         }
         "deliver" => {

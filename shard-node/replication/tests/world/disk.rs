@@ -122,7 +122,8 @@ impl Disk {
             | LogChange::EmptyEpoch { .. }
             | LogChange::EpochNeverLed { .. }
             | LogChange::Diverged(_) => self.certificates.push(change.clone()),
-            LogChange::InstallSnapshot { meta, .. } => {
+            LogChange::InstallSnapshot { meta, hard_state, .. } => {
+                self.apply(&LogChange::HardState(hard_state.clone()), None);
                 let snapshot = snapshot.expect("a staged snapshot");
                 self.state = snapshot.state.clone();
                 assert_eq!(self.applied(), meta.position.index);
@@ -130,7 +131,8 @@ impl Disk {
                 self.compacted_time = meta.time;
                 self.log.clear();
             }
-            LogChange::DropState => {
+            LogChange::DropState { hard_state } => {
+                self.apply(&LogChange::HardState(hard_state.clone()), None);
                 self.state.clear();
                 self.log.clear();
                 self.compacted = LogPosition::default();

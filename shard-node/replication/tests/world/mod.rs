@@ -141,9 +141,9 @@ impl World {
     /// Passes one input to a core, executes its effects and runs the checks.
     pub fn step(&mut self, id: NodeId, input: Input) {
         let now = self.now(id);
-        let Some(core) = self.nodes.get_mut(&id).and_then(|n| n.core.as_mut()) else {
-            return;
-        };
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.note_record(&input);
+        let Some(core) = &mut node.core else { return };
         let before = core.status(now);
         let mut effects = Vec::new();
         core.step(now, input, &mut effects);
@@ -187,7 +187,7 @@ impl World {
                     let snapshot = staged_snapshot(node, &self.snapshots, &change);
                     self.checks.wrote(mode, id, &change);
                     node.volatile.apply(&change, snapshot.as_ref());
-                    if matches!(change, LogChange::DropState | LogChange::InstallSnapshot { .. }) {
+                    if matches!(change, LogChange::DropState { .. } | LogChange::InstallSnapshot { .. }) {
                         node.reads.clear();
                         node.commit = node.volatile.applied();
                     }

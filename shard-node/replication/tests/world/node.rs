@@ -2,8 +2,8 @@
 
 use super::disk::Disk;
 use fulcrum_replication::ordered::OrderedReplica;
-use fulcrum_replication::{Input, LogChange, Message, ReadId, ReadPermit, Replica, Status, TransferId};
-use fulcrum_types::{DataId, Index, Mono, NodeId, Now, WriteId};
+use fulcrum_replication::{CasOutcome, Input, LogChange, Message, ReadId, ReadPermit, Replica, Status, TransferId};
+use fulcrum_types::{DataId, GroupConfiguration, Index, Mono, NodeId, Now, WriteId};
 use std::collections::{BTreeMap, VecDeque};
 
 #[derive(Clone)]
@@ -24,6 +24,8 @@ pub struct Node {
     /// The disk completes no writes, but seems healthy.
     pub slow: bool,
     pub apply_held: bool,
+    /// The newest record of the metadata store that the core has received.
+    pub record: Option<GroupConfiguration>,
     /// The monotonic clock shows `base + (real - since) x (1 + ppm)`, with `ppm` in parts per million.
     pub base: u64,
     pub since: u64,
@@ -48,6 +50,7 @@ impl Node {
             stalled: false,
             slow: false,
             apply_held: false,
+            record: None,
             base: 1_000_000_000 * id.0,
             since: 1_000_000,
             ppm: 0,
@@ -72,6 +75,21 @@ impl Node {
         self.ppm = ppm;
     }
 
+    /// Remembers the record that this input contains, if it is the newest one.
+    pub fn note_record(&mut self, input: &Input) {
+        let record = match input {
+            Input::Configuration { configuration } => configuration,
+            Input::CasOutcome {
+                outcome: CasOutcome::Won(record) | CasOutcome::Lost(record),
+                ..
+            } => record,
+            _ => return,
+        };
+        if self.record.as_ref().map(GroupConfiguration::store_version) < Some(record.store_version()) {
+            self.record = Some(record.clone());
+        }
+    }
+
     pub fn crash(&mut self) {
         self.core = None;
         self.volatile = self.durable.clone();
@@ -81,6 +99,7 @@ impl Node {
         self.inbox.clear();
         self.commit = Index::ZERO;
         self.staged = None;
+        self.record = None;
         self.reads.clear();
     }
 

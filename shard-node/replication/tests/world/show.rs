@@ -61,7 +61,7 @@ fn change(change: &LogChange) -> Option<String> {
             if d.complete { "" } else { ", possibly incomplete" }
         ),
         LogChange::InstallSnapshot { meta, .. } => format!("installs a snapshot at {}", meta.position),
-        LogChange::DropState => "deletes its state and log".to_string(),
+        LogChange::DropState { .. } => "deletes its state and log".to_string(),
     })
 }
 

@@ -83,6 +83,7 @@ fn install(bench: &mut Bench, parts: &[SnapshotChunk]) {
     let change = LogChange::InstallSnapshot {
         transfer: TRANSFER,
         meta,
+        hard_state: Default::default(),
     };
     bench.effects(2, vec![Effect::Write { id: WriteId(1), change }]);
     bench.sync(2);

@@ -197,7 +197,13 @@ fn applied_entries_count_as_committed_after_the_state_is_lost() {
     assert_eq!(opened.hard_state.map(|hard| hard.commit), Some(Index(20)));
     assert_eq!(self::machine(&store, &opened.storage).applied(), Applied::default());
     // After the state is dropped, nothing counts as committed.
-    change(&mut opened.storage, &mut store, LogChange::DropState);
+    change(
+        &mut opened.storage,
+        &mut store,
+        LogChange::DropState {
+            hard_state: Default::default(),
+        },
+    );
     settle(&mut store, &disk);
     let opened = GroupStore::open(&open(&disk), GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|hard| hard.commit), Some(Index::ZERO));
@@ -399,6 +405,7 @@ fn a_snapshot_contains_the_whole_state() {
         LogChange::InstallSnapshot {
             transfer: TransferId(7),
             meta: meta.clone(),
+            hard_state: HardState::default(),
         },
     );
     while group.sweep(&mut store, 10).unwrap() {}
@@ -438,6 +445,7 @@ fn an_interrupted_snapshot_installation_keeps_the_old_state() {
         LogChange::InstallSnapshot {
             transfer: TransferId(7),
             meta,
+            hard_state: HardState::default(),
         },
     );
     disk.crash(0);
@@ -470,6 +478,7 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
             &LogChange::InstallSnapshot {
                 transfer: TransferId(1),
                 meta: meta.clone(),
+                hard_state: HardState::default(),
             },
         )
     };
@@ -494,18 +503,14 @@ fn an_incomplete_or_damaged_snapshot_is_rejected() {
 }
 
 #[test]
-fn dropping_the_state_keeps_the_hard_state() {
+fn dropping_the_state_stores_the_hard_state() {
     let disk = MemoryDisk::new();
     let (mut store, mut group, _) = filled(&disk, 30);
-    change(
-        &mut group,
-        &mut store,
-        LogChange::HardState(HardState {
-            epoch: Epoch(4),
-            ..HardState::default()
-        }),
-    );
-    change(&mut group, &mut store, LogChange::DropState);
+    let hard_state = HardState {
+        epoch: Epoch(4),
+        ..HardState::default()
+    };
+    change(&mut group, &mut store, LogChange::DropState { hard_state });
     assert_eq!(machine(&store, &group).applied(), Applied::default());
     settle(&mut store, &disk);
     let mut store = open(&disk);

@@ -171,7 +171,7 @@ impl OrderedReplica {
     fn may_lack_acknowledged(&self, probing: &Probing) -> bool {
         let own = advanced(self.log.last());
         let is_listed = |node: NodeId| {
-            let data = self.backup.campaign.seen.get(&node).map(|(data, ..)| *data);
+            let data = self.backup.campaign.seen.get(&node).map(|report| report.data);
             data.is_some_and(|data| self.hard.configuration.has_member(Member { node, data }))
         };
         let mut replies = probing.replies.iter();

@@ -328,7 +328,7 @@ impl OrderedReplica {
         }
         let mut others = self.hard.configuration.in_sync.iter().filter(|m| **m != self.me);
         others.any(|voter| match self.backup.campaign.seen.get(&voter.node) {
-            Some((data, extent, _)) => *data == voter.data && advanced(extent.last) > advanced(candidate),
+            Some(report) => report.data == voter.data && advanced(report.extent.last) > advanced(candidate),
             None => true,
         })
     }
@@ -352,7 +352,7 @@ impl OrderedReplica {
         let Some(primary) = self.primary.as_ref().filter(|_| self.is_voting()) else {
             return false;
         };
-        // After it has given up its lease for a successor, the primary sends no heartbeats, so its peers are silent.
+        // The primary stops its heartbeats when it gives up its lease for a successor. Silent peers are then expected.
         let hands_over = primary.hand_over.as_ref().is_some_and(|h| h.given_up_at.is_some());
         !hands_over && now.since(self.reached(now, primary.since, |peer| peer.heard)) > self.options.grace
     }

@@ -189,7 +189,15 @@ fn annotations_survive_a_restart_and_are_removed_with_their_entries() {
         1,
         "only the annotation of the last entry must remain"
     );
-    logged.log.change(&mut logged.store, &LogChange::DropState).unwrap();
+    logged
+        .log
+        .change(
+            &mut logged.store,
+            &LogChange::DropState {
+                hard_state: Default::default(),
+            },
+        )
+        .unwrap();
     assert_eq!(annotations(&logged), 0);
 }
 

@@ -1,0 +1,48 @@
+//! Writes of the core that are not durable yet, and the messages that wait for them.
+
+use crate::storage::BatchId;
+use fulcrum_replication::Message;
+use fulcrum_types::{NodeId, WriteId};
+use std::collections::{BTreeMap, VecDeque};
+
+#[derive(Default)]
+pub(super) struct PendingWrites {
+    /// Each write with the storage batch that contains it, in order.
+    batches: VecDeque<(WriteId, BatchId)>,
+    /// The last write that is durable.
+    persisted: WriteId,
+    /// Messages and their recipients, by the write that they wait for.
+    held: BTreeMap<WriteId, Vec<(NodeId, Message)>>,
+}
+
+impl PendingWrites {
+    pub(super) fn add(&mut self, write: WriteId, batch: BatchId) {
+        self.batches.push_back((write, batch));
+    }
+
+    pub(super) fn is_pending(&self, write: WriteId) -> bool {
+        write > self.persisted
+    }
+
+    /// Keeps a message until the write is durable.
+    pub(super) fn hold(&mut self, write: WriteId, to: NodeId, message: Message) {
+        self.held.entry(write).or_default().push((to, message));
+    }
+
+    /// Records that all batches through `done` are durable. Returns the last write in them, if they contain any.
+    pub(super) fn complete(&mut self, done: BatchId) -> Option<WriteId> {
+        let count = self.batches.partition_point(|(_, batch)| *batch <= done);
+        let (through, _) = self.batches.drain(..count).next_back()?;
+        self.persisted = through;
+        Some(through)
+    }
+
+    /// Removes and returns the messages whose writes are durable.
+    pub(super) fn release(&mut self) -> impl Iterator<Item = (NodeId, Message)> {
+        std::iter::from_fn(|| {
+            let first = self.held.first_entry()?;
+            (*first.key() <= self.persisted).then(|| first.remove())
+        })
+        .flatten()
+    }
+}
