@@ -145,8 +145,7 @@ impl ClientInner {
             match smart.call(route, &request, until, span).await {
                 Ok(answer) => return Ok(answer),
                 Err(DirectError::Final(final_error)) => return Err(final_error),
-                // A router may be able to reach the node although this client cannot.
-                Err(DirectError::Unreachable(retries)) => {
+                Err(DirectError::AskRouter(retries)) => {
                     return self.call_router_in(span, request, until, retries).await;
                 }
             }

@@ -46,8 +46,8 @@ pub(crate) struct Route {
 pub(crate) enum DirectError {
     /// The final result of the request.
     Final(FinalError),
-    /// The nodes that could serve the request cannot be reached from this client. A router may reach them.
-    Unreachable(Retries),
+    /// A router may succeed, for example because it reaches nodes that this client cannot reach.
+    AskRouter(Retries),
 }
 
 impl Drop for SmartRouting {
@@ -139,8 +139,10 @@ impl SmartRouting {
                 }
                 // A router may reach nodes that this client cannot.
                 Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. }) if retries.not_reached() => {
-                    return Err(DirectError::Unreachable(retries));
+                    return Err(DirectError::AskRouter(retries));
                 }
+                // The mode may just have changed. A router then reads at the new default level.
+                Next::Fail(RequestError::IllegalLevel { .. }) => return Err(DirectError::AskRouter(retries)),
                 Next::Pause(pause) if now + pause >= until => return Err(ended(attempts.out_of_time())),
                 Next::Pause(pause) => {
                     let mut changes = self.table.changes();

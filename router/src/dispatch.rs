@@ -115,6 +115,7 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
 
     fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
         let mut request = self.request;
+        let result = result.map_err(|error| request.explain(error));
         if !request.must_split(&result) {
             let completed = request.completed(took, attempts.count());
             self.in_flight.dispatch.metrics.request(&completed, &result);
@@ -138,6 +139,18 @@ impl RoutedRequest {
     /// alone.
     pub(crate) fn must_split(&self, result: &Result<Reply, RequestError>) -> bool {
         self.requests() > 1 && result.as_ref().is_err_and(requires_split)
+    }
+
+    /// Makes an illegal level retryable if the keyspace has changed its mode since the router chose the level. The next
+    /// attempt of the client then gets the new default level, or a final error if it names the level itself.
+    fn explain(&self, error: RequestError) -> RequestError {
+        match error {
+            RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
+                let (bound, hint) = (None, None);
+                RequestError::CannotServe { level, bound, hint }
+            }
+            error => error,
+        }
     }
 
     fn completed(&self, took: Duration, attempts: u32) -> CompletedRequest<'_> {
@@ -474,6 +487,17 @@ pub(crate) mod tests {
             assert!(matches!(doubtful, RequestError::Unknown { .. }), "{doubtful:?}");
             assert_eq!(dispatch.metrics.in_flight.get(), 0);
         }
+    }
+
+    #[test]
+    fn a_level_that_a_change_of_the_mode_made_illegal_can_be_retried() {
+        let (_, keyspace) = dispatch(9);
+        let group = keyspace.group_of(b"k");
+        let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
+        let level = Level::Linearizable;
+        let explained = |mode| request.explain(RequestError::IllegalLevel { level, mode }).code();
+        assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
+        assert_eq!(explained(Mode::Sync), "ILLEGAL_LEVEL");
     }
 
     #[test]

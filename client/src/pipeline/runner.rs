@@ -294,7 +294,14 @@ impl Runner {
     }
 
     fn rejected(&mut self, mut queued: Box<QueuedRequest>, error: RequestError) {
-        if let RetryDecision::Fail(final_error) = queued.retries.after(AttemptError::Rejected(error)) {
+        // The mode may just have changed. A router then reads at the new default level.
+        let asks_router = matches!(
+            (&self.target, &error),
+            (LaneTarget::Node(..), RequestError::IllegalLevel { .. })
+        );
+        if let RetryDecision::Fail(final_error) = queued.retries.after(AttemptError::Rejected(error))
+            && !asks_router
+        {
             return queued.reply(Err(final_error));
         }
         if let LaneTarget::Node(_, routers) = &self.target {

@@ -111,6 +111,24 @@ async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
 }
 
 #[tokio::test]
+async fn no_read_at_the_default_level_fails_during_changes_to_async() {
+    let world = World::new().await;
+    let is_over = std::cell::Cell::new(false);
+    let reader = async |_| {
+        while !is_over.get() {
+            world.client.keyspace("cache").get("key").await.unwrap();
+        }
+    };
+    let changes = async {
+        for mode in [Mode::Sync, Mode::Async].repeat(3) {
+            alter(&world.client, "cache", to_mode(mode)).await;
+        }
+        is_over.set(true);
+    };
+    tokio::join!(futures::future::join_all((0..16).map(&reader)), changes);
+}
+
+#[tokio::test]
 async fn a_crash_during_each_change_loses_only_certified_async_writes() {
     let mut world = World::new().await;
     let admin = world.client.admin();
