@@ -61,6 +61,8 @@ fn shown(bars: &Requirements) -> String {
     parts.extend(bars.pause.map(|bar| format!("no pause longer than {}", span(bar))));
     parts.extend(bars.no_failure.then(|| "no failed request".to_owned()));
     parts.extend(bars.no_failover.then(|| "no failover".to_owned()));
+    parts.extend(bars.error.map(|code| format!("a client receives {code}")));
+    parts.extend(bars.stalls_raft.then(|| "raft stalls instead".to_owned()));
     match parts.is_empty() {
         true => String::new(),
         false => format!(" [{}]", parts.join(", ")),
@@ -81,7 +83,9 @@ pub async fn all(options: &Options, site: &Site) -> Result<u8> {
     for scenario in options.scenarios()? {
         let is_voting = options.mode.is_some_and(Mode::is_voting);
         let other_mode = (scenario.needs_votes && !is_voting).then(|| "it needs --mode raft or paxos".to_owned());
-        if let Some(why) = other_mode.or_else(|| site.refuses(options, &scenario)) {
+        let replicas = u64::from(scenario.replicas);
+        let few_nodes = (options.nodes < replicas).then(|| format!("it needs --nodes {replicas} or more"));
+        if let Some(why) = other_mode.or(few_nodes).or_else(|| site.refuses(options, &scenario)) {
             println!("{}  SKIPPED: {why}", scenario.name);
             skipped.push(scenario.name);
             continue;

@@ -80,6 +80,14 @@ impl Cluster {
         connect(&routers, deadline).await
     }
 
+    /// Returns a client that uses only the first router.
+    ///
+    /// # Errors
+    /// The router does not answer.
+    pub async fn connect_to_first(&self, deadline: Duration) -> Result<Client> {
+        connect(self.backend.routers().get(..1).unwrap_or_default(), deadline).await
+    }
+
     /// Waits until all replicas of these keyspaces are in sync and have applied the same entries. With `extents`, all
     /// loss certificates must also have a known extent.
     ///

@@ -8,7 +8,7 @@ use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
 use crate::load::{ClientRecords, DEADLINE, LoadContext, OperationKind, client, nanos, now, probe};
 use crate::measure::{Measurements, measure};
-use crate::scenario::{Plan, PlanParameters, Scenario};
+use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
 use fulcrum_checker::bank::BankLog;
 use fulcrum_types::{ClientId, GroupId, Mode};
@@ -24,6 +24,8 @@ const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
 const STATEMENTS: u64 = 2;
 const APPENDERS: u64 = 3;
+/// Number of the first client that uses only the first router. All other clients have lower numbers.
+const FIRST_ROUTER_CLIENTS: u64 = 100;
 /// Minimum number of operations. The load continues until it is reached, because a short history proves little.
 pub const OPERATIONS: u64 = 5_000;
 /// Maximum time by which the load is extended.
@@ -125,11 +127,14 @@ pub async fn run(
     healed.context("cannot start a run, because faults of an earlier run are still present")?;
     let context = Arc::new(LoadContext::new(seed));
     let tag = format!("{}-{seed}", now() % 1_000_000);
-    let grounds = prepare(&cluster.client, &context, &tag, parameters.mode).await?;
+    let grounds = prepare(&cluster.client, &context, &tag, parameters.mode, scenario.replicas).await?;
     let epochs_before = epochs(cluster, &grounds.names).await?;
     let plan = scenario.plan(seed, parameters);
 
     let mut load = LoadClients::start(cluster, &context, &grounds).await?;
+    if scenario.bars.error.is_some() {
+        load.add_clients_of_first_router(cluster, &context, &grounds).await?;
+    }
     let began = now();
     let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
     context.over.store(true, Ordering::SeqCst);
@@ -206,7 +211,7 @@ pub async fn run(
     bank.failures.join(failures);
     let failures = bank.failures.by_code.iter();
     outcome.measured.transaction_failures = failures.map(|(code, number)| ((*code).to_owned(), *number)).collect();
-    outcome.missed = missed(scenario, &outcome);
+    outcome.missed = missed(scenario, parameters.mode, &outcome);
     outcome.checks = checks;
     for name in &grounds.names {
         let dropped = cluster.client.admin().drop_keyspace(name).await;
@@ -287,6 +292,23 @@ impl LoadClients {
                 .spawn(lists::appends(context, client, shelves, number + appender, began));
         }
         Ok(load)
+    }
+
+    /// The other clients leave a router that does not answer in time, so they rarely receive its errors.
+    async fn add_clients_of_first_router(
+        &mut self,
+        cluster: &Cluster,
+        context: &Arc<LoadContext>,
+        grounds: &LoadSetup,
+    ) -> Result<()> {
+        let connection = cluster.connect_to_first(DEADLINE * 3).await?;
+        let numbered = (FIRST_ROUTER_CLIENTS..).zip(grounds.all.iter().cycle());
+        for (number, ground) in numbered.take(16) {
+            let keyspace = connection.keyspace(&ground.name);
+            self.clients
+                .spawn(client(context.clone(), keyspace, ground.clone(), number));
+        }
+        Ok(())
     }
 
     async fn finish(&mut self) -> Result<(ClientRecords, BankRecords, ListRecords)> {
@@ -461,7 +483,7 @@ fn wholeness(whole: &Result<HealthyCluster>) -> Check {
     }
 }
 
-fn missed(scenario: &Scenario, outcome: &RunResult) -> Vec<String> {
+fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<String> {
     let bars = scenario.bars;
     let measured = &outcome.measured;
     let mut missed = Vec::new();
@@ -471,24 +493,13 @@ fn missed(scenario: &Scenario, outcome: &RunResult) -> Vec<String> {
             measured.operations
         ));
     }
-    if let Some(bar) = bars.first_ack {
-        let worst = measured.first_acks_ms.last().copied();
-        if !measured.never_again.is_empty() {
-            missed.push(format!(
-                "no acknowledged write after a fault in groups {:?}",
-                measured.never_again
-            ));
-        }
-        match worst {
-            Some(worst) if worst > millis(bar) => {
-                missed.push(format!(
-                    "first acknowledged write after {worst} ms, limit {} ms",
-                    millis(bar)
-                ));
-            }
-            None => missed.push("no fault affected the primary of a group".to_owned()),
-            Some(_) => {}
-        }
+    if bars.stalls_raft && mode == Some(Mode::Raft) {
+        missed.extend(missed_stall(measured));
+    } else if let Some(bar) = bars.first_ack {
+        missed.extend(missed_first_ack(measured, bar));
+    }
+    if let Some(code) = bars.error.filter(|code| !measured.failures.contains_key(*code)) {
+        missed.push(format!("no request failed with {code}, but: {:?}", measured.failures));
     }
     if let Some(bar) = bars.pause.filter(|bar| measured.longest_pause_ms > millis(*bar)) {
         missed.push(format!(
@@ -509,4 +520,26 @@ fn missed(scenario: &Scenario, outcome: &RunResult) -> Vec<String> {
         missed.push(format!("{} failovers, although none is allowed", outcome.failovers));
     }
     missed
+}
+
+fn missed_first_ack(measured: &Measurements, bar: Duration) -> Option<String> {
+    let never = &measured.never_again;
+    if !never.is_empty() {
+        return Some(format!("no acknowledged write after a fault in groups {never:?}"));
+    }
+    let Some(worst) = measured.first_acks_ms.last() else {
+        return Some("no fault affected the primary of a group".to_owned());
+    };
+    let limit = millis(bar);
+    (*worst > limit).then(|| format!("first acknowledged write after {worst} ms, limit {limit} ms"))
+}
+
+/// The groups must acknowledge nothing while the links are blocked, and must recover within 5 s afterwards.
+fn missed_stall(measured: &Measurements) -> Option<String> {
+    let early = measured
+        .first_acks_ms
+        .first()
+        .filter(|ms| **ms < millis(PARTIAL_LINKS_LAST));
+    let early = early.map(|ms| format!("raft acknowledged a write after {ms} ms, although it must stall"));
+    early.or_else(|| missed_first_ack(measured, PARTIAL_LINKS_LAST + Duration::from_secs(5)))
 }

@@ -43,6 +43,11 @@ pub struct Requirements {
     pub no_failure: bool,
     /// Whether all groups must keep their primary.
     pub no_failover: bool,
+    /// Code of an error that at least one client must receive. The run then has additional clients that use only the
+    /// first router.
+    pub error: Option<&'static str>,
+    /// Whether `raft` groups must stay without a primary until the fault ends. `first_ack` then applies only to `paxos`.
+    pub stalls_raft: bool,
 }
 
 /// A scenario.
@@ -59,8 +64,10 @@ pub struct Scenario {
     plan: fn(&mut Rng, &PlanParameters) -> Plan,
     /// Whether disks are lost. Loss certificates may then have an unknown extent.
     pub loses_disks: bool,
-    /// Whether the groups must fail over without etcd, which only `raft` and `paxos` keyspaces can.
+    /// Whether the scenario applies only to `raft` and `paxos` keyspaces.
     pub needs_votes: bool,
+    /// Replication factor of the keyspaces.
+    pub replicas: u32,
 }
 
 /// Parameters of a plan.
@@ -83,6 +90,8 @@ const NONE: Requirements = Requirements {
     pause: None,
     no_failure: false,
     no_failover: false,
+    error: None,
+    stalls_raft: false,
 };
 const AFTER_KILL: Requirements = Requirements {
     first_ack: Some(ms(3_000)),
@@ -184,12 +193,40 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         needs_votes: true,
+        replicas: 5,
         ..scenario(
             "etcd-down-failover",
-            "etcd is down for 60 s; meanwhile SIGSTOP of a primary for 5 s, then SIGKILL of another one",
+            "etcd is down for 60 s; meanwhile SIGKILL of a primary, twice",
             &[],
-            AFTER_SILENCE,
+            AFTER_KILL,
             etcd_down_failover,
+        )
+    },
+    Scenario {
+        needs_votes: true,
+        replicas: 5,
+        ..scenario(
+            "partial-links",
+            "SIGKILL of a primary; only a node that lacks the last writes reaches the others",
+            PARTITION,
+            Requirements {
+                stalls_raft: true,
+                ..AFTER_SILENCE
+            },
+            partial_links,
+        )
+    },
+    Scenario {
+        needs_votes: true,
+        ..scenario(
+            "minority-side",
+            "a primary and a router are partitioned from all other members",
+            PARTITION,
+            Requirements {
+                error: Some("NO_MAJORITY"),
+                ..AFTER_SILENCE
+            },
+            minority_side,
         )
     },
     scenario(
@@ -356,6 +393,7 @@ const fn scenario(
         plan,
         loses_disks: false,
         needs_votes: false,
+        replicas: 3,
     }
 }
 
@@ -489,20 +527,30 @@ fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     once(rng, Fault::Kill, FaultTarget::Etcd, lasts, lasts + ms(5_000))
 }
 
-/// The killed node is started last, because a node cannot start without etcd.
+/// The killed nodes start again after etcd, because a node cannot start without it. Five replicas survive both kills.
 fn etcd_down_failover(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(72_000));
-    let mut primary = |at, fault, lasts| Event {
-        at: about(rng, at),
-        fault,
+    let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(68_000));
+    // The first kill comes after the leases of the nodes in etcd have expired, which takes 10 s.
+    let kills = [15_000, 35_000].map(|at| Event {
+        at: about(rng, ms(at)),
+        fault: Fault::Kill,
         target: FaultTarget::Primary,
-        lasts: Some(lasts),
-    };
-    // Longer than the lease of a node in etcd, which is 10 s.
-    let pause = primary(ms(15_000), Fault::Pause, ms(5_000));
-    let kill = primary(ms(35_000), Fault::Kill, ms(30_000));
-    plan.events.extend([pause, kill]);
+        lasts: Some(ms(64_000 - at)),
+    });
+    plan.events.extend(kills);
     plan
+}
+
+/// How long the links of `partial-links` stay blocked.
+pub const PARTIAL_LINKS_LAST: Duration = ms(7_000);
+
+fn partial_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let fault = Fault::KillLeavingHub;
+    once(rng, fault, FaultTarget::Primary, PARTIAL_LINKS_LAST, ms(15_000))
+}
+
+fn minority_side(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::Minority, FaultTarget::Primary, ms(7_000), ms(11_000))
 }
 
 fn disk_full(rng: &mut Rng, _: &PlanParameters) -> Plan {
@@ -662,7 +710,7 @@ mod tests {
         match fault {
             Fault::Kill | Fault::LoseDisk | Fault::Pause | Fault::Drain => &[],
             Fault::KillUnheard => UNHEARD,
-            Fault::Partition(..) => PARTITION,
+            Fault::Partition(..) | Fault::KillLeavingHub | Fault::Minority => PARTITION,
             Fault::Slow(_) => &[Ability::Delay],
             Fault::FillDisk => &[Ability::Fill],
             Fault::StallSync | Fault::FailSync | Fault::JumpClock(_) => FAILPOINTS,

@@ -43,6 +43,22 @@ pub(super) fn between(members: Vec<Member>, member: Member, others: PartitionPee
     links
 }
 
+/// Returns the links between `side` and the rest of `members`, in both directions.
+pub(super) fn around(members: &[Member], side: &[Member]) -> Vec<Link> {
+    let mut links = among(members);
+    links.retain(|link| side.contains(&link.from) != side.contains(&link.to));
+    links
+}
+
+/// Returns all links between these members.
+pub(super) fn among(members: &[Member]) -> Vec<Link> {
+    let from = |from: &Member| {
+        let (from, others) = (*from, members.iter().copied());
+        others.filter(move |to| *to != from).map(move |to| Link { from, to })
+    };
+    members.iter().flat_map(from).collect()
+}
+
 impl FaultInjector<'_> {
     pub(super) async fn partition(&mut self, links: &[Link]) -> Result<()> {
         self.partition_unseen(links).await?;

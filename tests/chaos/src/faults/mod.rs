@@ -98,6 +98,10 @@ pub enum Fault {
     Kill,
     /// Blocks the links to the other nodes, then sends SIGKILL. The last writes are then only on the target's disk.
     KillUnheard,
+    /// SIGKILL. Only one of the other nodes, the hub, can then reach the rest. The hub lacks the last writes.
+    KillLeavingHub,
+    /// The target and one router are partitioned from all other members.
+    Minority,
     /// SIGKILL and loss of the disk. Removed by starting the node with an empty disk.
     LoseDisk,
     /// SIGSTOP. Removed by SIGCONT.
@@ -128,6 +132,8 @@ impl fmt::Display for Fault {
         match self {
             Fault::Kill => f.write_str("SIGKILL"),
             Fault::KillUnheard => f.write_str("partitioned from its peers, then SIGKILL"),
+            Fault::KillLeavingHub => f.write_str("SIGKILL, and only one of the other nodes reaches the rest"),
+            Fault::Minority => f.write_str("partitioned from all other members, together with a router"),
             Fault::LoseDisk => f.write_str("SIGKILL and loss of the disk"),
             Fault::Pause => f.write_str("SIGSTOP"),
             Fault::Drain => f.write_str("SIGTERM"),
@@ -168,6 +174,8 @@ impl Fault {
             self,
             Fault::Kill
                 | Fault::KillUnheard
+                | Fault::KillLeavingHub
+                | Fault::Minority
                 | Fault::LoseDisk
                 | Fault::Pause
                 | Fault::Partition(PartitionPeers::All, _)
@@ -230,6 +238,11 @@ impl FaultInjector<'_> {
         match fault {
             Fault::Kill => self.kill(member).await,
             Fault::KillUnheard => self.kill_unheard(member, &mut injected).await,
+            Fault::KillLeavingHub => self.kill_leaving_hub(member, &mut injected).await,
+            Fault::Minority => {
+                injected.links = links::around(&self.backend.members(), &[member, Member::Router(1)]);
+                self.partition(&injected.links).await
+            }
             Fault::LoseDisk => self.lose_disk(node_of(member)?).await,
             Fault::Pause => self.pause(member).await,
             Fault::Drain => self.drain(member).await,
@@ -265,9 +278,9 @@ impl FaultInjector<'_> {
         match injected.fault {
             Fault::LoseDisk => self.start_until_taken(member).await,
             Fault::Kill | Fault::Drain => self.start(member).await,
-            Fault::KillUnheard => self.revive(injected).await,
+            Fault::KillUnheard | Fault::KillLeavingHub => self.revive(injected).await,
             Fault::Pause => self.unpause(member).await,
-            Fault::Partition(..) | Fault::Slow(_) => self.mend(&injected.links).await,
+            Fault::Partition(..) | Fault::Minority | Fault::Slow(_) => self.mend(&injected.links).await,
             Fault::FillDisk => self.unfill(node_of(member)?).await,
             Fault::Machine(how) => self.heal_machine(member, how).await,
             Fault::RollOut => self.start(member).await,

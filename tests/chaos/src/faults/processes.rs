@@ -1,6 +1,6 @@
 //! Process faults: killed, paused and terminated members. They are verified by the state of the process.
 
-use super::links::between;
+use super::links::{among, around, between};
 use super::{Direction, FaultInjector, InjectedFault, PartitionPeers};
 use crate::backend::{Condition, Member, Signal};
 use crate::load::{nanos, now};
@@ -18,6 +18,8 @@ const START_EVERY: Duration = Duration::from_millis(250);
 /// Time between blocking the links and the kill. In this time, an `async` primary can acknowledge writes that its
 /// backups do not receive.
 const LAST_WORDS: Duration = Duration::from_millis(80);
+/// Time for which the hub receives nothing. Every group commits writes in this time, but no lease expires.
+const HUB_LAGS: Duration = Duration::from_millis(300);
 
 impl FaultInjector<'_> {
     pub(super) async fn kill(&mut self, member: Member) -> Result<()> {
@@ -33,6 +35,29 @@ impl FaultInjector<'_> {
         injected.at = now();
         tokio::time::sleep(LAST_WORDS).await;
         self.kill(member).await?;
+        self.see_partition(&injected.links).await
+    }
+
+    /// The hub is connected again only after the kill, so that it cannot catch up with the primary.
+    pub(super) async fn kill_leaving_hub(&mut self, member: Member, injected: &mut InjectedFault) -> Result<()> {
+        let mut nodes = self.backend.members();
+        nodes.retain(|other| matches!(other, Member::Node(_)));
+        let others: Vec<Member> = nodes.iter().copied().filter(|node| *node != member).collect();
+        let (hub, rest) = others.split_first().context("the cluster has only one node")?;
+        let of_hub = around(&nodes, &[*hub]);
+        injected.links = [among(rest), around(&nodes, &[member])].concat();
+        self.partition_unseen(&of_hub).await?;
+        tokio::time::sleep(HUB_LAGS).await;
+        injected.at = now();
+        self.kill(member).await?;
+        let blocked: Vec<_> = injected
+            .links
+            .iter()
+            .copied()
+            .filter(|link| !of_hub.contains(link))
+            .collect();
+        self.partition_unseen(&blocked).await?;
+        self.mend_unseen(&around(&others, &[*hub])).await?;
         self.see_partition(&injected.links).await
     }
 

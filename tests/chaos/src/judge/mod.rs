@@ -213,7 +213,7 @@ pub fn lists(history: &TransactionHistory) -> Check {
 }
 
 fn promise(mode: Mode) -> Promise {
-    let options = spec(mode, 1).resolve().unwrap_or_default();
+    let options = spec(mode, 1, 3).resolve().unwrap_or_default();
     Promise {
         mode,
         fsync: Fsync::Always,

@@ -42,12 +42,12 @@ fn keyspaces(mode: Option<Mode>) -> [(&'static str, Mode, u32); 3] {
     [("first", first, 4), ("second", second, 3), ("bank", first, 3)]
 }
 
-/// The options of a keyspace with this mode and number of groups.
+/// The options of a keyspace with this mode, number of groups and replication factor.
 #[must_use]
-pub fn spec(mode: Mode, groups: u32) -> KeyspaceSpec {
+pub fn spec(mode: Mode, groups: u32, replicas: u32) -> KeyspaceSpec {
     KeyspaceSpec {
         mode: Some(mode.name().to_owned()),
-        replication_factor: Some(3),
+        replication_factor: Some(replicas),
         groups: Some(groups),
         ..KeyspaceSpec::default()
     }
@@ -57,7 +57,13 @@ pub fn spec(mode: Mode, groups: u32) -> KeyspaceSpec {
 ///
 /// # Errors
 /// The cluster rejects a request, or its groups do not become ready.
-pub async fn prepare(client: &Client, context: &Arc<LoadContext>, tag: &str, mode: Option<Mode>) -> Result<LoadSetup> {
+pub async fn prepare(
+    client: &Client,
+    context: &Arc<LoadContext>,
+    tag: &str,
+    mode: Option<Mode>,
+    replicas: u32,
+) -> Result<LoadSetup> {
     let keyspaces = keyspaces(mode);
     let admin = client.admin();
     let mut grounds = LoadSetup {
@@ -70,7 +76,7 @@ pub async fn prepare(client: &Client, context: &Arc<LoadContext>, tag: &str, mod
     let mut ids: Vec<KeyspaceId> = Vec::new();
     for (kind, mode, groups) in keyspaces {
         let name = format!("{kind}-{tag}");
-        let made = admin.create_keyspace(&name, spec(mode, groups)).await;
+        let made = admin.create_keyspace(&name, spec(mode, groups, replicas)).await;
         let made = made.with_context(|| format!("cannot create keyspace {name}"))?;
         ids.push(made.id);
         grounds.names.push(name);

@@ -62,7 +62,7 @@ pub(in crate::backend) async fn passage_by(
         (Some(0), Some(0)) => Ok(ObservedLink::Open),
         // If the sender's own system refuses to send, the link is blocked too.
         (Some(0 | 1), Some(0 | 1)) => Ok(ObservedLink::Closed),
-        // Entering a namespace has failed. This shows nothing about the link.
+        // A test process could not enter its namespace, so the link is untested.
         _ => bail!("the link test to {at} failed: the receiver ended with {heard}, the sender with {said}"),
     }
 }
