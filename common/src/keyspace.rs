@@ -458,6 +458,7 @@ mod tests {
                 |s| s.fsync = Some("never".into()),
                 &["fsync = never", "use fsync = always"],
             );
+            refused(|s| s.fsync = Some("interval".into()), &["fsync = interval"]);
             refused(
                 |s| s.replication_factor = Some(4),
                 &["replication_factor = 4", "no more failures than 3", "use 3 or 5"],

@@ -38,7 +38,7 @@ fn seeds(choice: PlanOptions, count: u64) {
 
 #[test]
 fn single_operations_survive_clock_corrections() {
-    for mode in [Mode::Sync, Mode::Async, Mode::Raft] {
+    for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
         let choice = PlanOptions {
             mode: Some(mode),
             profile: Profile::Swarm,

@@ -75,7 +75,7 @@ fn backups_during_transfers_contain_all_the_money() {
     let folder = tempfile::tempdir().unwrap();
     let dev = DevProcess::start(&folder.path().join("data"));
     dev.ok(&["keyspace", "create", "even", "--groups", "4"]);
-    dev.ok(&["keyspace", "create", "odd", "--groups", "3"]);
+    dev.ok(&["keyspace", "create", "odd", "--mode", "raft", "--groups", "3"]);
     dev.ok(&["keyspace", "create", "notes", "--mode", "async", "--groups", "2"]);
     dev.ok(&["put", "notes", "hello", "world", "--ttl", "1h"]);
     for account in 0..ACCOUNTS {

@@ -27,6 +27,14 @@ test('get, put, delete: a value is put, read and deleted', async () => {
   assert.equal((await ask(kv, 'Get', get(SYNC, 'cycle'))).value, null);
 });
 
+test('levels and sessions: a raft keyspace acknowledges with a majority', async () => {
+  const raft = await keyspace('node-raft', { mode: 'raft', groups: 2 });
+  const { receipt } = await ask(kv, 'Put', put(raft, 'k', 'v'));
+  assert.equal(receipt.mode, 'MODE_RAFT');
+  assert.ok(receipt.durable && receipt.acknowledged_by.length >= 2);
+  assert.equal((await ask(kv, 'Get', get(raft, 'k'))).value.value.toString(), 'v');
+});
+
 test('compare-and-set: a condition that does not hold is an outcome', async () => {
   const made = await ask(kv, 'Put', put(SYNC, 'cas', '1', { condition: { absent: {} } }));
   const again = await ask(kv, 'Put', put(SYNC, 'cas', '2', { condition: { absent: {} } }));

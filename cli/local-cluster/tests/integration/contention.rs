@@ -51,4 +51,10 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
         attempts.get()
     );
     assert!(commits.get() > 0, "the puts starve the transactions");
+    // Each put invalidates the reads of all transactions in flight once. They must not abort each other as well.
+    let (commits, attempts) = (commits.get(), attempts.get());
+    assert!(
+        attempts < 2 * commits + (PUTS * READERS) as u32,
+        "{attempts} attempts for {commits} commits"
+    );
 }

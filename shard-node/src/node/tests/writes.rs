@@ -111,6 +111,52 @@ fn writes_of_an_iteration_go_to_the_core_together_and_share_a_batch() {
 }
 
 #[test]
+fn writes_to_64_groups_of_all_modes_share_one_sync() {
+    let mut bench = Bench::bare(Default::default());
+    let mut map = map(options(Mode::Sync, Fsync::Always));
+    for mode in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
+        let mut options = options(mode, Fsync::Always);
+        options.groups = 16;
+        map.add_keyspace(mode.name(), options).unwrap();
+    }
+    bench.handle(0, Event::Map(map.clone().into()));
+    bench.iterate(0);
+    bench.sync(0);
+    bench.script(order);
+    let mut written = std::collections::BTreeSet::new();
+    for (keyspace, number) in map
+        .keyspaces()
+        .values()
+        .skip(1)
+        .flat_map(|k| (0..200).map(move |n| (k, n)))
+    {
+        let op = WriteOp::new(format!("key {number}"), Mutation::put("1"));
+        let group = keyspace.group_of(&op.key);
+        if !written.insert(group) {
+            continue;
+        }
+        let request = GroupRequest {
+            keyspace: keyspace.id,
+            group,
+            map_version: map.version(),
+            deadline: std::time::Duration::from_secs(1),
+            operation: write(vec![op]),
+        };
+        let id = RequestId(group.0);
+        bench.handle(1, Event::Request { id, request });
+    }
+    bench.iterate(1);
+    let proposed = bench
+        .inputs()
+        .into_iter()
+        .filter(|input| matches!(input, Input::Propose { .. }));
+    assert_eq!(proposed.count(), 64);
+    assert!(bench.disk.pending().is_some_and(|(_, is_synced)| is_synced));
+    assert!(bench.disk.complete().is_some());
+    assert!(bench.disk.complete().is_none(), "all groups must share one batch");
+}
+
+#[test]
 fn a_write_is_answered_once_it_is_acknowledged_and_applied() {
     let mut bench = two_writes(Fsync::Always);
     bench.sync(1);
