@@ -19,9 +19,15 @@ Exit codes:
   1  cannot start or continue; the last line gives the reason
   2  invalid arguments or settings";
 
+/// The end of the `--help` text of one process.
+fn after_help(example: &str) -> String {
+    format!("Example:\n  {example}\n\n{SETTINGS}")
+}
+
 /// A shard-node of a cluster: stores, replicates and serves the replicas of many groups.
 #[derive(Debug, Parser)]
-#[command(name = "fulcrum-shard-node", version, after_help = SETTINGS)]
+#[command(name = "fulcrum-shard-node", version)]
+#[command(after_help = after_help("fulcrum-shard-node --node 1 --data-dir /var/lib/fulcrum --etcd http://127.0.0.1:2379"))]
 pub struct ShardNodeArguments {
     /// Number of this node in the cluster, 1 or more; must not change between restarts
     #[arg(long, value_name = "N")]
@@ -45,7 +51,8 @@ pub struct ShardNodeArguments {
 
 /// A router of a cluster: the stateless server that clients connect to.
 #[derive(Debug, Parser)]
-#[command(name = "fulcrum-router", version, after_help = SETTINGS)]
+#[command(name = "fulcrum-router", version)]
+#[command(after_help = after_help("fulcrum-router --etcd http://127.0.0.1:2379"))]
 pub struct RouterArguments {
     /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7400]
     #[arg(long, value_name = "ADDR")]
@@ -57,7 +64,8 @@ pub struct RouterArguments {
 
 /// A coordinator of a cluster: serves only transactions. Every router also has a coordinator in its own process.
 #[derive(Debug, Parser)]
-#[command(name = "fulcrum-coordinator", version, after_help = SETTINGS)]
+#[command(name = "fulcrum-coordinator", version)]
+#[command(after_help = after_help("fulcrum-coordinator --etcd http://127.0.0.1:2379"))]
 pub struct CoordinatorArguments {
     /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7450]
     #[arg(long, value_name = "ADDR")]

@@ -386,7 +386,7 @@ impl Caller {
                         }
                         Ok(None) => {}
                         Err(error) => {
-                            tracing::debug!(%group, %error, "cannot read the group configuration; the core retries")
+                            tracing::debug!(%group, %error, "cannot read the group configuration; retrying")
                         }
                     }
                 }
@@ -412,7 +412,7 @@ fn cas_outcome(group: GroupId, result: Result<CasResult, StoreError>) -> CasOutc
         // The group was removed. The node learns that from the next cluster map.
         Ok(CasResult::Dropped) => CasOutcome::Unknown,
         Err(error) => {
-            tracing::debug!(%group, %error, "unknown outcome of a compare-and-swap; the core reads the configuration");
+            tracing::debug!(%group, %error, "unknown outcome of a compare-and-swap; reading the configuration again");
             CasOutcome::Unknown
         }
     }

@@ -23,9 +23,9 @@ use tokio::sync::{oneshot, watch};
 
 /// Maximum number of requests per iteration. Further requests wait for a later iteration, so that finished responses
 /// reach their clients first.
-const REQUESTS_A_TURN: usize = 512;
-/// Requests that an iteration passes to the node before it releases the finished reads.
-const REQUESTS_AT_A_TIME: usize = 64;
+const REQUESTS_PER_ITERATION: usize = 512;
+/// An iteration answers the finished reads after this number of requests.
+const REQUESTS_PER_RELEASE: usize = 64;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
 /// A query about the node itself.
@@ -123,14 +123,14 @@ impl EventLoop {
             self.node.handle(now, event);
         }
         let taken = iteration_share(&inbox_batch.requests);
-        let mut at_hand = 0;
+        let mut unreleased = 0;
         for submission in inbox_batch.requests.drain(..taken) {
-            at_hand += submission.request.operation.requests();
+            unreleased += submission.request.operation.requests();
             self.request(now, submission);
             // Release the responses while their data is still in the processor's caches. An iteration can evaluate
             // hundreds of reads.
-            if at_hand >= REQUESTS_AT_A_TIME {
-                at_hand = 0;
+            if unreleased >= REQUESTS_PER_RELEASE {
+                unreleased = 0;
                 // Later requests of this iteration must not get an earlier time than this release.
                 now = self.clock.now();
                 self.node.release(now, &mut self.outputs);
@@ -262,7 +262,7 @@ impl EventLoop {
 
 /// Number of queued submissions that the next iteration takes. A coalesced request counts as the requests in it.
 fn iteration_share(requests: &VecDeque<Submission>) -> usize {
-    let mut room = REQUESTS_A_TURN;
+    let mut room = REQUESTS_PER_ITERATION;
     let fits = |submission: &&Submission| {
         let begins = room > 0;
         room = room.saturating_sub(submission.request.operation.requests());

@@ -32,8 +32,7 @@ pub enum TokenCommand {
     /// Generate the root token or the internal secret, for a file that services read. Needs no cluster
     #[command(after_help = "Example:\n  fulcrum token generate root")]
     Generate {
-        /// root: the root token, for auth.root_token_file. internal: the secret that services use among each other, for
-        /// auth.internal_secret_file
+        /// Secret to create. Use `root` for auth.root_token_file and `internal` for auth.internal_secret_file
         #[arg(value_enum, value_name = "SECRET", hide_possible_values = true)]
         what: Generated,
     },

@@ -69,10 +69,8 @@ struct SettingsV1 {
     format: u32,
     rebuild_after_ms: u64,
     rebuilds: u64,
-    /// The rebalance interval.
-    balance_pause_ms: u64,
-    /// The failover cooldown.
-    calm_ms: u64,
+    rebalance_interval_ms: u64,
+    failover_cooldown_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -138,8 +136,8 @@ pub(super) fn encode_settings(key: &str, settings: &PlacementTimeouts) -> Result
         format: FORMAT,
         rebuild_after_ms: millis(settings.rebuild_after),
         rebuilds: settings.rebuilds as u64,
-        balance_pause_ms: millis(settings.rebalance_interval),
-        calm_ms: millis(settings.failover_cooldown),
+        rebalance_interval_ms: millis(settings.rebalance_interval),
+        failover_cooldown_ms: millis(settings.failover_cooldown),
     };
     encode(key, &stored)
 }
@@ -149,8 +147,8 @@ pub(super) fn decode_settings(key: &str, bytes: &[u8]) -> Result<PlacementTimeou
     Ok(PlacementTimeouts {
         rebuild_after: Duration::from_millis(stored.rebuild_after_ms),
         rebuilds: usize::try_from(stored.rebuilds).unwrap_or(usize::MAX),
-        rebalance_interval: Duration::from_millis(stored.balance_pause_ms),
-        failover_cooldown: Duration::from_millis(stored.calm_ms),
+        rebalance_interval: Duration::from_millis(stored.rebalance_interval_ms),
+        failover_cooldown: Duration::from_millis(stored.failover_cooldown_ms),
     })
 }
 

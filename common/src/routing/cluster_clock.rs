@@ -31,7 +31,7 @@ const READING_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The lowest and the highest replicated time of one shard-node's groups, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct GroupTimes {
     oldest_ms: u64,
     newest_ms: u64,
     read_at: Mono,
@@ -40,8 +40,8 @@ struct Reading {
 /// Returns the newest replicated time of any group, so that no group rejects an id issued at that time as too old.
 /// Ignores a group that is more than [`MAX_GROUP_TIME_SPREAD`] ahead of the slowest one, because no timestamp would suit
 /// both.
-fn newest_time(readings: impl Iterator<Item = Reading>, now: Mono) -> Option<u64> {
-    let passed = |reading: &Reading| millis(now.since(reading.read_at));
+fn newest_time(readings: impl Iterator<Item = GroupTimes>, now: Mono) -> Option<u64> {
+    let passed = |reading: &GroupTimes| millis(now.since(reading.read_at));
     let times = readings.flat_map(|reading| {
         let passed = passed(&reading);
         [reading.oldest_ms, reading.newest_ms].map(|time| time.saturating_add(passed))
@@ -60,7 +60,7 @@ pub struct ClusterClock {
     machine: Arc<dyn Clock>,
     /// A replicated time in milliseconds since the Unix epoch, and when it was current.
     anchor: RwLock<Option<(u64, Mono)>>,
-    readings: Mutex<BTreeMap<NodeId, Reading>>,
+    readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
     /// Triggers the next round immediately.
     wanted: Notify,
     /// Number of completed rounds.
@@ -135,7 +135,7 @@ impl ClusterClock {
         let mut readings = self.readings.lock().unwrap_or_else(PoisonError::into_inner);
         readings.retain(|_, reading| now.since(reading.read_at) < READING_MAX_AGE);
         if newest_ms > 0 {
-            let reading = Reading {
+            let reading = GroupTimes {
                 oldest_ms,
                 newest_ms,
                 read_at: now,

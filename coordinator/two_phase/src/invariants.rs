@@ -149,7 +149,9 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
     for (request, read) in &core.reads {
         let idle = |p: &&crate::reads::ReadPart| !p.done && p.wait == Wait::Nothing && p.clearing.is_empty();
         if read.parts.iter().any(|p| idle(&p)) {
-            return Err(format!("{request:?} is stuck: no timer or call for one of its parts"));
+            return Err(format!(
+                "{request:?} is stuck: one of its parts has neither a timer nor a call"
+            ));
         }
     }
     for (request, looking) in &core.look_ups {
@@ -158,7 +160,9 @@ fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
             .iter()
             .any(|p| p.found.is_none() && p.wait == Wait::Nothing)
         {
-            return Err(format!("{request:?} is stuck: no timer or call for one of its groups"));
+            return Err(format!(
+                "{request:?} is stuck: one of its groups has neither a timer nor a call"
+            ));
         }
     }
     Ok(())

@@ -112,7 +112,7 @@ pub(super) struct EvaluatedRead {
     pub(super) is_checked: bool,
 }
 
-/// Reads by request. The newest read is stored outside the map, because most reads are answered before the next one
+/// Pending reads, indexed by request id. The newest read is stored outside the map, because most reads are answered before the next one
 /// arrives.
 #[derive(Default)]
 pub(super) struct ReadTable {

@@ -96,10 +96,10 @@ pub trait Backend: Reader + Send {
     /// Returns a view that later batches do not change.
     fn snapshot(&self) -> Box<dyn Reader + Send>;
 
-    /// Starts to free the disk space of a range of dead records. Nothing may read these records any more, and all of
-    /// them must be deleted afterwards.
+    /// Starts to free the disk space of a range of unused records.
     ///
-    /// Delete them only after [`Discarded::is_done`]. Before that, records that were deleted earlier can reappear.
+    /// The caller must stop reading the range, wait for [`Discarded::is_done`], and then delete the range. Until then,
+    /// previously deleted records can reappear.
     fn discard(&self, _space: Space, _start: Bytes, _end: Bytes) -> Discarded {
         Discarded::at_once()
     }

@@ -218,7 +218,7 @@ impl LogLoader {
     }
 }
 
-/// Number of entries for the next run. At least one, unless `entries` is empty.
+/// Returns how many of these entries go into the next record. At least one, unless `entries` is empty.
 fn run_length(entries: &[Entry]) -> usize {
     let mut bytes = 0;
     let fitting = entries.iter().take(RUN_ENTRIES).take_while(|entry| {

@@ -80,8 +80,7 @@ impl Records {
         if !known.verdicts.get(&group).is_some_and(commits) {
             return Ok(());
         }
-        // A participant deletes its record after 30 s. The check therefore also uses the observation that the group had
-        // prepared.
+        // A participant deletes its record after 30 s. The check therefore also accepts a prepare that it saw earlier.
         let holds = |other: &GroupId| {
             self.newest
                 .get(other)

@@ -16,7 +16,7 @@ fn splitmix(state: &mut u64) -> u64 {
 }
 
 impl Rng {
-    /// Creates the stream of a seed.
+    /// Creates a random number generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut fill = seed;

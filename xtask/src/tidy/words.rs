@@ -41,6 +41,13 @@ const RETIRED_NAMES: &[Word] = &[
     (concat!("Foot", "note"), "use `EntryAnnotation`"),
     (concat!("Cen", "sus"), "use `ClusterState`"),
     (concat!("Ask", "Id"), "use `CallId`"),
+    (concat!("pati", "ence"), "name the timeout"),
+    (concat!("stran", "ded"), "use `needs_forced_start`"),
+    (concat!("nud", "ged"), "use `triggered_by_peer`"),
+    (concat!("gree", "ting"), "use `handshake`"),
+    (concat!("Jo", "int"), "use `Coalesced`"),
+    (concat!("Tick", "ets"), "use `InFlightTable`"),
+    (concat!("under ", "way"), "use \"in flight\""),
     (concat!("tell", "_again"), "use `retry_resolve`"),
 ];
 

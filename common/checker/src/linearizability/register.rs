@@ -38,7 +38,7 @@ pub(super) enum Action {
 }
 
 /// The result of applying an action to a state.
-pub(super) enum Step {
+pub(super) enum Transition {
     /// The action is impossible in this state.
     Illegal,
     /// The state does not change, so the action can take effect immediately.
@@ -49,7 +49,7 @@ pub(super) enum Step {
 
 impl State {
     /// Applies `action` to this state. `ranked` contains the versions of the ranked writes in increasing order.
-    pub(super) fn step(self, action: &Action, ranked: &[Index]) -> Step {
+    pub(super) fn step(self, action: &Action, ranked: &[Index]) -> Transition {
         match *action {
             Action::Observe { seen, refused } => self.observe(seen, refused, ranked),
             Action::Write {
@@ -59,17 +59,17 @@ impl State {
                 rank,
             } => {
                 if rank.is_some_and(|rank| rank != self.rank) {
-                    return Step::Illegal;
+                    return Transition::Illegal;
                 }
                 match self.require(condition, ranked) {
                     Some(state) => state.write(value, version),
-                    None => Step::Illegal,
+                    None => Transition::Illegal,
                 }
             }
         }
     }
 
-    fn observe(self, seen: Option<Seen>, refused: Option<Condition>, ranked: &[Index]) -> Step {
+    fn observe(self, seen: Option<Seen>, refused: Option<Condition>, ranked: &[Index]) -> Transition {
         let known = match seen {
             None => Some(self),
             Some(Seen::Absent) => Some(self).filter(|s| s.value.is_none()),
@@ -78,18 +78,18 @@ impl State {
                 .and_then(|s| version.map_or(Some(s), |v| s.settle(v, ranked))),
         };
         match known {
-            None => Step::Illegal,
-            Some(state) if refused.is_some_and(|c| state.surely(c)) => Step::Illegal,
-            Some(state) if state == self => Step::Silent,
-            Some(state) => Step::Moves(state),
+            None => Transition::Illegal,
+            Some(state) if refused.is_some_and(|c| state.surely(c)) => Transition::Illegal,
+            Some(state) if state == self => Transition::Silent,
+            Some(state) => Transition::Moves(state),
         }
     }
 
-    fn write(self, value: Option<ValueId>, version: Option<Index>) -> Step {
+    fn write(self, value: Option<ValueId>, version: Option<Index>) -> Transition {
         if version.is_some_and(|v| v <= self.floor) {
-            return Step::Illegal;
+            return Transition::Illegal;
         }
-        Step::Moves(State {
+        Transition::Moves(State {
             value,
             version: version.filter(|_| value.is_some()),
             floor: version.unwrap_or(self.floor),

@@ -21,7 +21,7 @@
 //!   has used no additional writes with unknown outcomes, and has completed at least the same reads.
 
 use super::prepare::{Op, Prepared};
-use super::register::{Action, State, Step};
+use super::register::{Action, State, Transition};
 use crate::history::Seen;
 use std::collections::HashSet;
 
@@ -176,7 +176,7 @@ impl Searcher<'_> {
         &self.prepared.ops[op as usize]
     }
 
-    fn step(&self, state: State, op: u32) -> Step {
+    fn step(&self, state: State, op: u32) -> Transition {
         state.step(&self.op(op).action, &self.prepared.ranked)
     }
 
@@ -193,7 +193,7 @@ impl Searcher<'_> {
             if !observes || configuration.done.contains(&op) {
                 continue;
             }
-            if let Step::Silent = self.step(configuration.state, op) {
+            if let Transition::Silent = self.step(configuration.state, op) {
                 insert(&mut configuration.done, op);
             }
         }
@@ -216,7 +216,7 @@ impl Searcher<'_> {
     fn successors(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut successors = Vec::new();
         for op in self.untaken(configuration) {
-            let Step::Moves(state) = self.step(configuration.state, op) else {
+            let Transition::Moves(state) = self.step(configuration.state, op) else {
                 continue;
             };
             let next = self.moved(configuration, op, state);
@@ -232,17 +232,17 @@ impl Searcher<'_> {
     /// impossible without it.
     fn serve_the_needy(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
         for op in self.untaken(after) {
-            if !matches!(self.step(before, op), Step::Illegal) {
+            if !matches!(self.step(before, op), Transition::Illegal) {
                 continue;
             }
             match self.step(after.state, op) {
-                Step::Illegal => {}
-                Step::Moves(state) if self.is_optional(op) => {
+                Transition::Illegal => {}
+                Transition::Moves(state) if self.is_optional(op) => {
                     let next = self.moved(after, op, state);
                     self.serve_the_needy(after.state, &next, successors);
                 }
-                Step::Moves(state) => successors.push(self.moved(after, op, state)),
-                Step::Silent => successors.push(self.moved(after, op, after.state)),
+                Transition::Moves(state) => successors.push(self.moved(after, op, state)),
+                Transition::Silent => successors.push(self.moved(after, op, after.state)),
             }
         }
     }

@@ -33,10 +33,10 @@ const ATTEMPTS: u32 = 5;
 
 /// A metadata store that is checked for rollbacks.
 pub struct GuardedMetadata {
-    shared: Arc<Shared>,
+    shared: Arc<GuardState>,
 }
 
-struct Shared {
+struct GuardState {
     store: Arc<dyn Metadata>,
     keys: Keys,
     /// The shard-node and its data directory. `None` for routers and coordinators, which keep the copy only in memory.
@@ -112,7 +112,7 @@ impl GuardedMetadata {
     fn with(store: Arc<dyn Metadata>, cluster: &ClusterId, node: Option<(NodeId, PathBuf)>, memory: Memory) -> Self {
         let keys = Keys::of(cluster);
         let claimed = node.as_ref().map_or_else(String::new, |(node, _)| keys.claim(*node));
-        let shared = Shared {
+        let shared = GuardState {
             store,
             keys,
             node,
@@ -129,7 +129,7 @@ impl GuardedMetadata {
     }
 }
 
-impl Shared {
+impl GuardState {
     /// Returns the current rollback, if there is one. Checks the store if it was never checked, or if the mark has
     /// changed.
     async fn rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
@@ -407,12 +407,12 @@ impl Shared {
 
 /// Keeps a node's copy on disk and its witness in the store up to date.
 struct Keeper {
-    shared: Arc<Shared>,
+    shared: Arc<GuardState>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Keeper {
-    fn start(shared: &Arc<Shared>) -> Option<Self> {
+    fn start(shared: &Arc<GuardState>) -> Option<Self> {
         shared.node.as_ref()?;
         Some(Self {
             shared: shared.clone(),
@@ -428,7 +428,7 @@ impl Drop for Keeper {
     }
 }
 
-async fn keep(shared: Arc<Shared>) {
+async fn keep(shared: Arc<GuardState>) {
     let mut pause = WRITE_EVERY;
     loop {
         shared.changed.notified().await;
@@ -446,7 +446,7 @@ async fn keep(shared: Arc<Shared>) {
 }
 
 /// Increments the witness. This proves that the store includes every change that this node has seen.
-async fn write_witness(shared: &Shared) -> Result<(), MetadataError> {
+async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
     let next = {
@@ -463,7 +463,7 @@ async fn write_witness(shared: &Shared) -> Result<(), MetadataError> {
 }
 
 /// Writes the copy to disk if it has changed. Blocks.
-fn write_copy(shared: &Shared) {
+fn write_copy(shared: &GuardState) {
     let Some((_, data_dir)) = &shared.node else { return };
     let memory = {
         let mut memory = lock(&shared.memory);
@@ -534,7 +534,7 @@ impl Metadata for GuardedMetadata {
         let shared = self.shared.clone();
         if let Some(rollback) = shared.rollback().await? {
             if rollback.marked_at() == Revision::ABSENT {
-                return Ok(Shared::look_again(rollback));
+                return Ok(GuardState::look_again(rollback));
             }
             let changes = rollback.watch(&*shared.store, shared.keys.clone(), from).await?;
             let keeper = Keeper::start(&shared);
