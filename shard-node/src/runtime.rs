@@ -185,14 +185,8 @@ impl Holds {
         if shared.clone().any(|group| group.core.role == Role::Primary) {
             return Holds::Leads;
         }
-        let counted = |group: &GroupStatus| {
-            group
-                .core
-                .configuration
-                .in_sync
-                .iter()
-                .any(|member| member.node == node)
-        };
+        // A voter stays in the configuration while it is down, and writes do not wait for it.
+        let counted = |group: &GroupStatus| !group.mode.is_voting() && group.core.configuration.is_in_sync(node);
         match shared.any(counted) {
             true => Holds::Counted,
             false => Holds::Nothing,

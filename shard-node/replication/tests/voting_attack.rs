@@ -356,3 +356,20 @@ fn the_primary_stops_reading_the_record_after_an_outage_of_the_metadata_store() 
     assert!(lose_answers(200) > 0);
     assert_eq!(lose_answers(80), 0);
 }
+
+#[test]
+fn a_stopping_primary_does_not_hand_over_to_a_replica_that_has_just_restarted() {
+    for (mode, restarted) in [Mode::Sync, Mode::Raft]
+        .into_iter()
+        .flat_map(|mode| [(mode, 2), (mode, 3)])
+    {
+        let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
+        (1..=3).for_each(|id| world.restart(NodeId(id)));
+        world.pass(3_000);
+        world.restart(NodeId(restarted));
+        world.pass(300);
+        world.step(NodeId(1), Input::Leave);
+        world.pass(100);
+        assert_eq!(primary(&world), Some(NodeId(5 - restarted)), "{mode}");
+    }
+}

@@ -39,17 +39,19 @@ impl OrderedReplica {
 
     pub(super) fn on_hand_over(&mut self, now: Now, to: Option<NodeId>, effects: &mut Vec<Effect>) {
         let members = &self.hard.configuration.in_sync;
-        let (is_voting, silent_after) = (self.is_voting(), self.options.silent_after);
+        let (is_voting, silent_after, grace) = (self.is_voting(), self.options.silent_after, self.options.grace);
         let Some(primary) = &mut self.primary else { return };
         let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node);
         // Skip silent voters. Unlike silent members in `sync` and `async`, they stay in the configuration.
         let answers = |p: &PeerProgress| !is_voting || now.mono.since(p.heard) <= silent_after;
         let able = |p: &&PeerProgress| members.iter().any(|m| p.is(*m)) && named(p) && answers(p);
+        // Writes would pause until a restarted successor may campaign.
+        let may_campaign = |p: &PeerProgress| p.restarted.is_none_or(|at| now.mono.since(at) >= grace);
         let best = primary
             .peers
             .values()
             .filter(able)
-            .max_by_key(|p| p.persisted)
+            .max_by_key(|p| (may_campaign(p), p.persisted))
             .map(|p| p.node);
         let Some(to) = best.filter(|_| primary.ready && primary.hand_over.is_none()) else {
             return;

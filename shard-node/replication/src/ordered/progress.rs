@@ -27,6 +27,8 @@ pub(super) struct PeerProgress {
     /// The incarnation that sent the peer's acknowledgements. None before the first one (rule 4).
     pub(super) boot: Option<BootId>,
     pub(super) data: Option<DataId>,
+    /// When the primary noticed the last restart of the peer. The peer cannot campaign for one `grace` after it (rule 1).
+    pub(super) restarted: Option<Mono>,
     /// Newest configuration that the peer has accepted.
     pub(super) version: ConfigVersion,
     /// Highest index that is durable on the peer and matches the primary's log of this epoch.
@@ -74,6 +76,7 @@ impl PeerProgress {
             node,
             boot: None,
             data: None,
+            restarted: None,
             version: ConfigVersion::ZERO,
             persisted: Index::ZERO,
             applied: Index::ZERO,
@@ -133,7 +136,8 @@ impl PeerProgress {
     }
 
     /// Resets the state for a new incarnation of the peer. Durable entries still count if the data id is the same.
-    pub(super) fn reborn(&mut self, boot: BootId, data: DataId) {
+    pub(super) fn reborn(&mut self, now: Mono, boot: BootId, data: DataId) {
+        self.restarted = self.boot.map(|_| now);
         if self.data.is_some_and(|d| d != data) {
             self.persisted = Index::ZERO;
             self.applied = Index::ZERO;

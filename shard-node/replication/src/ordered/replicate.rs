@@ -92,7 +92,7 @@ impl OrderedReplica {
                 return None;
             }
             peer.abort_transfer(effects);
-            peer.reborn(header.boot, header.data);
+            peer.reborn(now.mono, header.boot, header.data);
             peer.probe(peer.next);
         }
         if heartbeat_ack > peer.newest_heartbeat_ack || any_message_counts {

@@ -1,0 +1,267 @@
+//! The plan of each scenario: which faults it injects, and when.
+
+use super::{Event, Plan, PlanParameters, ms};
+use crate::backend::MachineFault;
+use crate::faults::{Direction, Fault, FaultTarget, PartitionPeers};
+use crate::schedule;
+use fulcrum_cli::workload::Rng;
+use fulcrum_types::NodeId;
+use std::time::Duration;
+
+/// Adds a random delay of less than 600 ms, which depends on the seed.
+fn about(rng: &mut Rng, time: Duration) -> Duration {
+    time + ms(rng.below(600))
+}
+
+fn once(rng: &mut Rng, fault: Fault, target: FaultTarget, lasts: Duration, load: Duration) -> Plan {
+    let event = Event {
+        at: about(rng, ms(1_200)),
+        fault,
+        target,
+        lasts: Some(lasts),
+    };
+    Plan {
+        events: vec![event],
+        load,
+    }
+}
+
+pub(super) fn kill_primary(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::Kill, FaultTarget::Primary, ms(4_000), ms(8_000))
+}
+
+pub(super) fn pause_long(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::Pause, FaultTarget::Primary, ms(4_500), ms(8_500))
+}
+
+pub(super) fn short_stalls(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    let load = parameters.run_time.unwrap_or(ms(10_000));
+    let mut events = Vec::new();
+    let mut at = about(rng, ms(500));
+    let mut turn = rng.below(parameters.nodes);
+    while at + ms(1_500) < load {
+        events.push(Event {
+            at,
+            fault: Fault::Pause,
+            target: FaultTarget::Node(NodeId(turn % parameters.nodes + 1)),
+            lasts: Some(ms(200 + rng.below(200))),
+        });
+        turn += 1;
+        at += ms(1_000 + rng.below(600));
+    }
+    Plan { events, load }
+}
+
+pub(super) fn blackhole(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::All, Direction::Both),
+        FaultTarget::Primary,
+        ms(4_500),
+        ms(8_500),
+    )
+}
+
+pub(super) fn partition_peers(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::Nodes, Direction::Both),
+        FaultTarget::Primary,
+        ms(4_500),
+        ms(8_500),
+    )
+}
+
+pub(super) fn partition_some(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::SomeNodes, Direction::Both),
+        FaultTarget::Primary,
+        ms(4_500),
+        ms(8_500),
+    )
+}
+
+pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let way = match rng.below(2) {
+        0 => Direction::Out,
+        _ => Direction::In,
+    };
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::Nodes, way),
+        FaultTarget::Primary,
+        ms(4_500),
+        ms(8_500),
+    )
+}
+
+pub(super) fn partition_etcd(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    // Longer than the node's lease in the metadata store, which is 10 s.
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::Etcd, Direction::Both),
+        FaultTarget::Primary,
+        ms(12_000),
+        ms(15_000),
+    )
+}
+
+pub(super) fn partition_routers(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(
+        rng,
+        Fault::Partition(PartitionPeers::Routers, Direction::Both),
+        FaultTarget::Primary,
+        ms(3_500),
+        ms(8_000),
+    )
+}
+
+pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    let lasts = parameters.run_time.unwrap_or(ms(60_000));
+    once(rng, Fault::Kill, FaultTarget::Etcd, lasts, lasts + ms(5_000))
+}
+
+/// The killed nodes start again after etcd, because a node cannot start without it. Five replicas survive both kills.
+pub(super) fn etcd_down_failover(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(68_000));
+    // The first kill comes after the leases of the nodes in etcd have expired, which takes 10 s.
+    let kills = [15_000, 35_000].map(|at| Event {
+        at: about(rng, ms(at)),
+        fault: Fault::Kill,
+        target: FaultTarget::Primary,
+        lasts: Some(ms(64_000 - at)),
+    });
+    plan.events.extend(kills);
+    plan
+}
+
+/// How long the links of `partial-links` stay blocked.
+pub const PARTIAL_LINKS_LAST: Duration = ms(7_000);
+
+pub(super) fn partial_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let fault = Fault::KillLeavingHub;
+    once(rng, fault, FaultTarget::Primary, PARTIAL_LINKS_LAST, ms(15_000))
+}
+
+pub(super) fn minority_side(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::Minority, FaultTarget::Primary, ms(7_000), ms(11_000))
+}
+
+pub(super) fn disk_full(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::FillDisk, FaultTarget::Primary, ms(5_000), ms(9_000))
+}
+
+pub(super) fn fsync_stall(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::StallSync, FaultTarget::Primary, ms(4_000), ms(8_000))
+}
+
+pub(super) fn fsync_error(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::FailSync, FaultTarget::Primary, ms(4_000), ms(8_000))
+}
+
+pub(super) fn slow_links(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let by = ms(30 + rng.below(90));
+    once(rng, Fault::Slow(by), FaultTarget::Primary, ms(6_000), ms(12_000))
+}
+
+pub(super) fn clock_jump(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let hours = i64::try_from(1 + rng.below(5)).unwrap_or(1) * 3_600;
+    let seconds = if rng.below(2) == 0 { hours } else { -hours };
+    once(
+        rng,
+        Fault::JumpClock(seconds),
+        FaultTarget::Primary,
+        ms(4_000),
+        ms(8_000),
+    )
+}
+
+pub(super) fn drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::Drain, FaultTarget::Primary, ms(3_000), ms(8_000))
+}
+
+pub(super) fn rolling_restart(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    let (down, apart) = (ms(400), ms(4_000));
+    let first = about(rng, ms(1_000));
+    let events = (0..parameters.nodes).map(|node| Event {
+        at: first + apart * u32::try_from(node).unwrap_or(0),
+        fault: Fault::Drain,
+        target: FaultTarget::Node(NodeId(node + 1)),
+        lasts: Some(down),
+    });
+    Plan {
+        events: events.collect(),
+        load: first + apart * u32::try_from(parameters.nodes).unwrap_or(1),
+    }
+}
+
+pub(super) fn kill_catching_up(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let first = about(rng, ms(1_000));
+    let back = first + ms(3_000);
+    let event = |at, target, lasts| Event {
+        at,
+        fault: Fault::Kill,
+        target,
+        lasts: Some(lasts),
+    };
+    let again = back + ms(150 + rng.below(700));
+    let events = vec![
+        event(first, FaultTarget::Backup, ms(3_000)),
+        event(again, FaultTarget::Same, ms(1_000)),
+        event(again + ms(1_300 + rng.below(500)), FaultTarget::Primary, ms(2_500)),
+    ];
+    Plan {
+        events,
+        load: ms(12_000),
+    }
+}
+
+pub(super) fn kill_router(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let mut plan = once(rng, Fault::Kill, FaultTarget::Router, ms(1_500), ms(9_000));
+    plan.events.push(Event {
+        at: about(rng, ms(4_500)),
+        lasts: Some(ms(1_500)),
+        ..plan.events[0]
+    });
+    plan
+}
+
+pub(super) fn async_tail(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::KillUnheard, FaultTarget::Primary, ms(4_000), ms(8_000))
+}
+
+pub(super) fn lost_disk(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    once(rng, Fault::LoseDisk, FaultTarget::Primary, ms(4_000), ms(14_000))
+}
+
+pub(super) fn machine_pause(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let fault = Fault::Machine(MachineFault::Pause);
+    once(rng, fault, FaultTarget::Primary, ms(8_000), ms(14_000))
+}
+
+pub(super) fn machine_restart(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let fault = Fault::Machine(MachineFault::Restart);
+    once(rng, fault, FaultTarget::Primary, ms(4_000), ms(14_000))
+}
+
+pub(super) fn machine_drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let fault = Fault::Machine(MachineFault::Drain);
+    once(rng, fault, FaultTarget::Primary, ms(4_000), ms(14_000))
+}
+
+pub(super) fn rollout(rng: &mut Rng, _: &PlanParameters) -> Plan {
+    let mut plan = once(rng, Fault::RollOut, FaultTarget::Nodes, ms(1_000), ms(14_000));
+    // The run executes faults one after another. This fault therefore starts only after all nodes were replaced.
+    plan.events.push(Event {
+        at: about(rng, ms(4_000)),
+        target: FaultTarget::Router,
+        ..plan.events[0]
+    });
+    plan
+}
+
+pub(super) fn random(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
+    let load = parameters.run_time.unwrap_or(ms(14_000));
+    schedule::random(rng, load)
+}
