@@ -1,11 +1,11 @@
-//! Seeds that found bugs must pass now.
+//! Regression seeds, which once found bugs, must pass.
 
 use fulcrum_tests::planted::PlantedBug;
 use fulcrum_tests::sim::plan::PlanOptions;
 use fulcrum_tests::sim::run::{REGRESSIONS, run, seeds_of};
 use fulcrum_types::Mode;
 
-/// Runs the regression seeds of these settings. Returns their number.
+/// Runs the regression seeds for these plan options. Returns the number of seeds.
 fn kept_seeds_pass(choice: PlanOptions) -> usize {
     let seeds = seeds_of(REGRESSIONS, choice.seed_prefix());
     for seed in &seeds {
@@ -38,4 +38,16 @@ fn transaction_seeds_that_found_bugs_pass() {
         ..PlanOptions::default()
     };
     assert!(kept_seeds_pass(choice) > 0);
+}
+
+/// A learner decided on a forced start with an old configuration, and carried it out against a newer one.
+///
+/// The groups of this seed lose four disks and serve few operations, so the seed does not fit `seeds.txt`. Its
+/// loss certificates show that the run still has many failovers.
+#[test]
+fn seed_with_a_forced_start_on_an_old_configuration_passes() {
+    let report = run(43808, PlanOptions::default(), PlantedBug::default(), false);
+    assert_eq!(report.failure, None);
+    let certificates = report.record.reached.get("loss certificate");
+    assert!(certificates.is_some_and(|count| *count > 10), "{certificates:?}");
 }
