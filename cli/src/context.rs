@@ -1,4 +1,4 @@
-//! What every command needs: global options, client, session file and output functions.
+//! State shared by all commands: global options, client, session file and output functions.
 
 use crate::args::{Global, KeyArgs, Output, ReadArgs};
 use crate::exit::{CliError, Exit};
@@ -123,8 +123,8 @@ impl Context {
         print(&format!("{}\n", json_text(value, true)))
     }
 
-    /// Prints a receipt to standard error, so that it does not mix with a script's input. Only for text output, and
-    /// only on a terminal or with `-v`.
+    /// Prints a receipt to standard error, which keeps it out of piped output. Prints only in text mode, and only on a
+    /// terminal or with `-v`.
     pub fn show_receipt(&self, receipt: &Receipt) {
         if self.json() || !(self.global.verbose > 0 || io::stderr().is_terminal()) {
             return;

@@ -6,7 +6,8 @@ use fulcrum_client::{Certificate, ClusterStatus};
 use fulcrum_types::{Epoch, GroupId, Index};
 use std::collections::BTreeMap;
 
-/// Returns the losses that these certificates list, and the groups with losses that are not completely known yet.
+/// Returns the lost acknowledged entries that these certificates list, and the groups whose losses are not fully known
+/// yet.
 #[must_use]
 pub fn losses(certificates: &[&Certificate]) -> Certificates {
     let mut losses = Certificates::default();

@@ -15,7 +15,7 @@ use std::fmt;
 pub enum Exit {
     /// The command succeeded.
     Ok = 0,
-    /// The command failed for a reason without an exit code of its own. Nothing was applied.
+    /// The command failed, and no more specific exit code applies. Nothing was applied.
     Failed = 1,
     /// The command line is invalid.
     Usage = 2,
@@ -31,7 +31,7 @@ pub enum Exit {
     Partial = 7,
     /// The demo found a broken guarantee.
     Violation = 8,
-    /// A transaction was aborted at every attempt. Nothing was applied.
+    /// Every attempt of a transaction was aborted. Nothing was applied.
     Aborted = 9,
     /// Ctrl-C or SIGTERM stopped the command before it was done.
     Interrupted = 130,
@@ -57,7 +57,7 @@ Exit codes:
 pub struct CliError {
     /// Exit code of the process.
     pub exit: Exit,
-    /// Stable short name of the reason, for scripts.
+    /// Stable error code, for scripts.
     pub code: String,
     /// What the command attempted.
     pub what: String,
@@ -105,8 +105,8 @@ impl CliError {
         }
     }
 
-    /// A request that changes the cluster failed. `shown_by` is the command that shows whether the change was applied,
-    /// in case that is unknown.
+    /// A request to change the cluster failed. If the outcome is unknown, the remedy suggests the command `shown_by`,
+    /// which shows whether the change was applied.
     #[must_use]
     pub fn change(what: impl Into<String>, error: &Error, shown_by: &str) -> Self {
         let failure = Self::client(what, error);

@@ -53,8 +53,8 @@ pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version arrive here, too. Ignore the error: if the terminal is closed, there is no way to report
-            // it.
+            // clap also returns `--help` and `--version` as errors. Ignore a print failure: if the terminal is closed,
+            // there is no way to report it.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() {
                 Exit::Usage as u8

@@ -1,8 +1,8 @@
 //! Writes many records in concurrent batches and retries failed records.
 //!
-//! The writes set keys unconditionally. A write with unknown outcome can therefore be repeated safely. If several
-//! records have the same key, the last one wins, because a key is never in two batches at the same time. The source is
-//! a bounded channel. Its sender waits while the cluster is slower, which limits memory.
+//! The writes are unconditional, so a write with an unknown outcome can be retried safely. If several records have the
+//! same key, the last one wins, because a key is never in two concurrent batches. Records arrive through a bounded
+//! channel, which applies backpressure to the sender and limits memory.
 
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
@@ -72,8 +72,8 @@ pub struct LoadResult {
 
 /// Writes all records from `source`. Calls `observe` for each attempt to write a batch.
 ///
-/// `stop` is called for each record that could not be written. If it returns true, no further batches start, and the
-/// function returns when those in flight have ended.
+/// `stop` is called for each record that could not be written. If it returns true, no further batches start, and this
+/// function returns once the batches in flight have completed.
 pub async fn load(
     keyspace: &Keyspace,
     source: mpsc::Receiver<NumberedRecord>,
@@ -148,8 +148,8 @@ impl Batches {
 
     /// Returns the next batch, or an empty one at the end of the input.
     ///
-    /// A batch ends before a key that another batch is writing. If that key would be the first, this method waits for
-    /// the other batch. A batch can contain a key several times, because a group applies the writes of a batch in
+    /// A batch ends before a key that another batch is writing. If the first record has such a key, this method waits
+    /// for the other batch. A batch can contain a key several times, because a group applies the writes of a batch in
     /// order.
     async fn next(&self) -> Vec<NumberedRecord> {
         let mut source = self.source.lock().await;
@@ -255,7 +255,7 @@ fn put(numbered: &NumberedRecord) -> WriteOp {
     }
 }
 
-/// Returns the records to send again, and the records that have finally failed.
+/// Returns the records to retry, and the records that have failed permanently.
 fn sort_out(
     batch: Vec<NumberedRecord>,
     answer: Result<BatchWriteResult, Error>,
@@ -284,7 +284,8 @@ fn sort_out(
 }
 
 fn worth_repeating(error: &Error) -> bool {
-    // The client has already retried until its deadline, so another attempt would hardly help.
+    // For the errors excluded here, the client has already retried until its deadline, so another attempt is unlikely
+    // to help.
     !matches!(error, Error::Unreachable { .. })
         && !matches!(
             error.request_error(),

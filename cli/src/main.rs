@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Messages are often allocated on one thread and freed on another. The system allocator is slow at this.
+/// Uses mimalloc, because messages are often allocated on one thread and freed on another. The system allocator is slow
+/// for this pattern.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

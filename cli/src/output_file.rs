@@ -1,8 +1,8 @@
 //! Output files of commands.
 //!
-//! A regular file gets its name only when it is complete. A device, a pipe or an open file of this process
-//! (`/dev/stdout`) is written directly, because replacing it with a regular file would damage the system. For a
-//! symbolic link, the target is written and the link stays.
+//! A regular file is written under a temporary name and renamed when it is complete. A device, a pipe or an open file
+//! of this process (`/dev/stdout`) is written directly, because replacing it with a regular file would damage the
+//! system. For a symbolic link, the target is written and the link stays.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -55,8 +55,8 @@ impl OutputFile {
         Ok(file)
     }
 
-    /// Returns whether dropping this value removes the written data. If a signal ends the process before that, a
-    /// `.part` file remains.
+    /// Returns whether the data goes to a temporary `.part` file, which dropping this value removes. If a signal kills
+    /// the process before the drop, that file remains.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
         self.unfinished.is_some()
@@ -120,8 +120,8 @@ fn target_of(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many symbolic links"))
 }
 
-/// Returns whether the path names an open file of a process, such as `/dev/stdout`. Such a link must not be followed,
-/// because the process that opened the file writes at its own position.
+/// Returns whether the path names an open file descriptor, such as `/dev/stdout`. Such a link must not be resolved,
+/// because the process that opened the file writes at its own file offset.
 fn is_open_file(path: &Path) -> bool {
     let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
     folder.is_some_and(|folder| folder.starts_with("/proc"))

@@ -15,7 +15,7 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 pub struct ProgressDisplay {
     label: String,
     bar: Option<ProgressBar>,
-    /// Whether the bar counts bytes or parts. The number of records is then shown next to the bar.
+    /// True if the bar counts bytes or parts instead of records. The number of records is then shown next to the bar.
     beside: bool,
     began: Mono,
     state: Mutex<ProgressState>,
@@ -38,7 +38,8 @@ impl ProgressDisplay {
         Self::with(label, template, total, false)
     }
 
-    /// Starts a display for a known number of parts that contain an unknown number of records.
+    /// Starts a display whose bar counts parts, such as shard groups. The number of parts is known, but the number of
+    /// records in them is not.
     #[must_use]
     pub fn of_parts(label: &str, parts: u64) -> Self {
         let template = "{prefix} {bar:40.cyan/dim} {human_pos}/{human_len} {msg} {eta}";

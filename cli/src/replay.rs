@@ -1,16 +1,15 @@
 //! Computes what a replay must do with each key that has writes in a loss certificate.
 //!
 //! **Guarantee.** Assume that a key has not been written since the surviving and the lost history diverged. Its current
-//! value is then the value at the point of divergence. Applying the lost writes to this value in order produces the
-//! result of the lost history. Conditions have the same results as in the lost history. Retries that had no effect have
-//! no effect again, and expired values stay expired. The result is written only if the key is unchanged since the
-//! divergence, and the store itself checks this. A replay therefore never overwrites a newer write and can be repeated
-//! safely.
+//! value is then the value at the point of divergence. Applying the lost writes to this value in order reproduces the
+//! result of the lost history. Conditions evaluate as they did in the lost history, duplicate retries again have no
+//! effect, and expired values stay expired. The replay writes the result only if the key is unchanged since the
+//! divergence, which the store checks. A replay therefore never overwrites a newer write and can be repeated safely.
 //!
-//! **Not covered here.** A retry of a write from before the divergence looks like a new write. The surviving history
-//! knows its outcome, so the caller must look it up ([`LostWrite::idempotency`]). Deletes leave a tombstone only for a
-//! limited time. After that, it is unknown whether a key without a value was deleted since the divergence
-//! ([`ReplayAction::Absent`]).
+//! **Not covered here.** A lost entry can be a retry of a write that was applied before the divergence. This module
+//! cannot tell such a retry from a new write. The surviving history stores the original write's outcome, so the caller
+//! must look it up ([`LostWrite::idempotency`]). Tombstones are kept only for a limited time. After they expire, it is
+//! unknown whether an absent key was deleted since the divergence ([`ReplayAction::Absent`]).
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
@@ -44,9 +43,9 @@ pub struct LostKey {
     pub writes: Vec<LostWrite>,
 }
 
-/// Returns the keys with lost writes in a certificate. Returns none if the extent of the loss is unknown.
+/// Returns the keys with lost writes in a certificate. The list is empty if the extent of the loss is unknown.
 ///
-/// Writes that were certainly never acknowledged are included only with `unacknowledged`.
+/// Writes that were certainly never acknowledged are included only if `unacknowledged` is true.
 #[must_use]
 pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey> {
     let Some(common) = certificate.common.filter(|_| certificate.extent_known) else {
@@ -73,8 +72,8 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
                 op: op.clone(),
             });
         }
-        // All writes of a batch share an idempotency key. The key marks a retry only if an earlier entry has the same
-        // key.
+        // All writes of a batch share one idempotency key. A write is a retry only if an earlier entry has the same
+        // idempotency key. Therefore, add the idempotency keys to `seen` only after the whole entry.
         seen.extend(own);
     }
     let lost = |(key, writes): (&Bytes, Vec<LostWrite>)| LostKey {
@@ -98,7 +97,7 @@ pub enum ReplayAction {
     },
     /// Delete the key, if it is unchanged since the divergence.
     Delete,
-    /// Do nothing. The key already has the result of the lost history.
+    /// Do nothing. The key already has the value that the lost history would produce.
     Same,
     /// Do nothing. The key was written after the divergence.
     WrittenSince,
@@ -273,7 +272,8 @@ mod tests {
         let only_new = || op(Condition::Absent, set("x", None));
         assert_eq!(action(vec![(None, only_new())], Some(&old), 5000), ReplayAction::Same);
         assert_eq!(action(vec![(None, only_new())], None, 5000), becomes("x"));
-        // The second write depends on the first: its condition names the version of the first in the lost history.
+        // The second write depends on the first. Its condition expects the version that the first write had in the lost
+        // history.
         let next = |version, value| op(Condition::VersionIs(Version(version)), set(value, None));
         let chain = vec![
             (None, next(7, "1")),

@@ -26,7 +26,7 @@ async fn main() -> Result<(), Error> {
     print_result("order/2", &order(&client, &session, "order/2", "apples", 2).await?);
     print_result("order/1", &order(&client, &session, "order/1", "apples", 1).await?);
 
-    // Any replica that has seen the order can answer.
+    // Any replica that has applied the order's write can serve this session read.
     let orders = client.keyspace("orders").in_session(&session);
     let found = orders.get("order/1").at(fulcrum_client::Level::Session).await?;
     println!(
@@ -53,8 +53,8 @@ enum Reservation {
     InsufficientStock { there: u64 },
 }
 
-/// Places an order. A repeated order number fails the condition and yields `Err(ConditionFailed)`. Insufficient stock
-/// is a normal return value.
+/// Places an order. If the order number already exists, the condition fails and the outcome is `Err(ConditionFailed)`.
+/// Insufficient stock is a normal return value.
 async fn order(
     client: &Client,
     session: &Session,

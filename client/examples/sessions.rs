@@ -17,7 +17,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("read back from {} ({})", got.receipt.replica, got.receipt.role);
     }
 
-    // The text can travel in a cookie, for example. A client that imports it sees at least what this session has seen.
+    // The exported session is text, so it can be stored in a cookie, for example. A client that imports it sees at
+    // least what this session has seen.
     let cookie = session.export();
     println!("exported session: {cookie}");
     let reader = Client::connect(Config::new(router.as_str())).await?;

@@ -1,5 +1,5 @@
-//! Follows the keys of the quickstart example. After a restart, it resumes where it stopped. Run the quickstart example
-//! first.
+//! Watches the keys of the quickstart example. After a restart, this program resumes where it stopped. Run the
+//! quickstart example first.
 
 use fulcrum_client::{ChangeKind, Client, Config, WatchEvent};
 use futures::TryStreamExt;

@@ -58,14 +58,14 @@ pub struct ClusterStatus {
     pub groups: Vec<GroupStatus>,
     /// Placement status. `None` if the metadata store does not answer.
     pub placement: Option<PlacementStatus>,
-    /// An explanation, present only if the metadata store was restored from an older state.
+    /// Description of the rollback, if the metadata store was restored from an older state.
     pub metadata_rollback: Option<String>,
 }
 
 /// What a repair of the metadata store did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataRepair {
-    /// Whether the store was rolled back. If not, the repair changed nothing.
+    /// Whether the store had been rolled back to an older state. If not, the repair changed nothing.
     pub was_needed: bool,
     /// Revision of the restored state.
     pub revision: u64,
@@ -132,15 +132,15 @@ pub struct GroupStatus {
     pub replicas: Vec<ReplicaStatus>,
     /// Whether the primary has completed its takeover and serves requests.
     pub ready: bool,
-    /// Whether the group needs a forced start by an operator, because no listed replica has its data.
+    /// Whether the group needs a forced start by an operator, because no listed replica has the group's data.
     pub needs_forced_start: bool,
-    /// The silent voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
+    /// The unresponsive voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
 }
 
 impl GroupStatus {
-    /// Amount of data in the group, as applied by its primary. If the primary did not answer, the most advanced
-    /// reachable replica counts.
+    /// Amount of data in the group, as applied by its primary. If the primary did not answer, this method uses the
+    /// reachable replica with the highest applied index.
     #[must_use]
     pub fn data(&self) -> DataSize {
         let order = |replica: &&ReplicaStatus| (Some(replica.node) == self.primary, replica.applied_index);
@@ -185,7 +185,7 @@ pub struct ReplicaStatus {
 pub struct FailoverReport {
     /// One certificate per failover.
     pub certificates: Vec<Certificate>,
-    /// Nodes that did not answer. Losses that only they know are missing from the report.
+    /// Nodes that did not answer. The report lacks any losses that are recorded only on these nodes.
     pub unreachable: Vec<NodeId>,
 }
 
@@ -198,11 +198,12 @@ pub struct Certificate {
     pub keyspace: String,
     /// Epoch of the replaced primary.
     pub old_epoch: Epoch,
-    /// Epoch of its successor.
+    /// Epoch of the new primary.
     pub new_epoch: Epoch,
-    /// Last log position of the new primary when it was promoted. `None` while the node that knows it is unreachable.
+    /// Last log position of the new primary when it was promoted. `None` while the node that recorded this position is
+    /// unreachable.
     pub promotion: Option<LogPosition>,
-    /// Whether the log of the old primary was compared. If not, the extent of the loss is unknown.
+    /// Whether the old primary's log was compared with the surviving log. If not, the extent of the loss is unknown.
     pub extent_known: bool,
     /// Number of lost writes that may have been acknowledged.
     pub acknowledged_lost: u64,
@@ -212,7 +213,7 @@ pub struct Certificate {
     pub common: Option<LogPosition>,
     /// The lost entries, if requested.
     pub entries: Vec<LostEntry>,
-    /// The node whose log held the lost entries, once that log was compared.
+    /// The node whose log held the lost entries. `None` until that log has been compared with the surviving log.
     pub seen_on: Option<NodeId>,
 }
 
@@ -254,8 +255,8 @@ impl Admin {
         keyspace(self.call(request).await?)
     }
 
-    /// Begins to change the mode, replication factor, default level or `min_in_sync` of a keyspace. The cluster completes
-    /// the change by itself. [`KeyspaceInfo::becoming`] is `None` from then on.
+    /// Starts to change the mode, replication factor, default level or `min_in_sync` of a keyspace. The cluster
+    /// completes the change in the background. [`KeyspaceInfo::becoming`] is `None` once the change is complete.
     ///
     /// # Errors
     /// The options contradict each other or cannot be changed, or there are too few nodes.
@@ -294,8 +295,8 @@ impl Admin {
         self.drop_with(name, false).await
     }
 
-    /// Drops a keyspace with all its data immediately. Use it for groups that cannot finish their transactions. Keys of
-    /// other keyspaces that these transactions have locked stay locked until [`Self::end_transaction`].
+    /// Drops a keyspace with all its data immediately. Use it if groups cannot finish their transactions. These
+    /// transactions keep their locks in other keyspaces until [`Self::end_transaction`] ends them.
     ///
     /// # Errors
     /// No keyspace has this name.
@@ -311,7 +312,7 @@ impl Admin {
     /// Returns the status of all nodes and of the groups of one keyspace, or of all keyspaces.
     ///
     /// # Errors
-    /// No router can be reached. The response lists nodes that cannot be reached.
+    /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn status(&self, keyspace: Option<&str>) -> Result<ClusterStatus, Error> {
         let request = v1::StatusRequest {
             keyspace: keyspace.unwrap_or_default().to_owned(),
@@ -319,8 +320,8 @@ impl Admin {
         status(self.call(request).await?)
     }
 
-    /// Repairs a metadata store that was restored from an older state: writes back the newest state that any process
-    /// knows. With `force`, it does so even if some shard-nodes did not report what they know.
+    /// Repairs a metadata store that was restored from an older state, by writing back the newest state that any
+    /// process knows. With `force`, the repair proceeds even if some shard-nodes did not report their state.
     ///
     /// # Errors
     /// Some nodes did not report, or the store does not answer. The repair can be repeated.
@@ -337,7 +338,7 @@ impl Admin {
     /// Returns the loss certificates of one group or of all groups. `with_entries` includes the lost entries.
     ///
     /// # Errors
-    /// No router can be reached. The response lists nodes that cannot be reached.
+    /// No router can be reached. Unreachable nodes are not an error: the response lists them.
     pub async fn failover_report(&self, group: Option<GroupId>, with_entries: bool) -> Result<FailoverReport, Error> {
         let request = v1::FailoverReportRequest {
             group: group.map_or(0, |group| group.0),
@@ -385,7 +386,8 @@ impl Admin {
     /// Lists transactions that some group has prepared without knowing the decision. The oldest comes first.
     ///
     /// # Errors
-    /// No router can be reached, or the keyspace does not exist. The response lists groups that do not answer.
+    /// No router can be reached, or the keyspace does not exist. Groups that do not answer are not an error: the
+    /// response lists them.
     pub async fn in_doubt(&self, which: ListInDoubt) -> Result<InDoubt, Error> {
         let answer = self.call(v1::ListInDoubtRequest::from(which)).await?;
         Ok(answer.try_into()?)
@@ -395,14 +397,14 @@ impl Admin {
     /// the transaction fails. [`Admin::in_doubt`] reports the home group of each transaction.
     ///
     /// # Errors
-    /// The home group cannot be reached, or it is not the home group of a transaction with this id.
+    /// The group `home` cannot be reached, or it is not the home group of this transaction.
     pub async fn abort_transaction(&self, id: TransactionId, home: GroupId) -> Result<TransactionOutcome, Error> {
         self.end_transaction(id, home, false).await
     }
 
     /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed its home group. `commit`
-    /// selects the outcome. For all other transactions, it does the same as [`Self::abort_transaction`] and rejects
-    /// `commit`.
+    /// selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`], and fails if
+    /// `commit` is true.
     ///
     /// # Errors
     /// A group cannot be reached, or knows that the transaction ended with the other outcome.

@@ -52,7 +52,8 @@ impl WriteResult {
         matches!(self.outcome, WriteOutcome::Applied { .. })
     }
 
-    /// The current version of the key. It belongs to this write, or to the value that failed the condition.
+    /// The current version of the key: the new version if the write was applied, otherwise the version that failed the
+    /// condition.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         match &self.outcome {
@@ -134,7 +135,8 @@ impl BatchWriteResult {
 /// What the servers know about an earlier write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The write was applied. Contains one outcome for each write of the same request and group.
+    /// The group executed the request. Contains one outcome (applied or condition failed) for each write that the
+    /// request sent to this group.
     Known(Vec<WriteOutcome>),
     /// The write has not been applied so far. It may still be applied if it is in flight.
     NotSeen,

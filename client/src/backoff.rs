@@ -20,8 +20,8 @@ impl Backoff {
         }
     }
 
-    /// Pause after `failed` failed attempts: a random time between half of the current step and the full step. Steps
-    /// double from 5 ms to 200 ms.
+    /// Returns the pause after `failed` failed attempts: a random time between half the backoff limit and the full
+    /// limit. The limit doubles with each failure, from 5 ms up to 200 ms.
     pub(crate) fn pause(&self, failed: u32) -> Duration {
         let longest = FIRST.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(LONGEST);
         let half = longest / 2;

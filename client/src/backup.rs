@@ -1,7 +1,7 @@
 //! Consistent cuts: the state of all groups of a cluster at one moment. Backups are read from them.
 //!
-//! A cut is created once. Its replicas keep it for 60 s after its creation or the last [`Cut::keep`]. Any router can
-//! read its pages, starting at any key. If a stream breaks, the client opens a new one and continues.
+//! A cut is created once. Replicas keep the cut for 60 s after its creation or after the last [`Cut::keep`]. Any router
+//! can read the cut's pages, starting at any key. If a stream breaks, the client opens a new one and continues.
 
 use crate::admin::{KeyspaceInfo, keyspace};
 use crate::client::Client;
@@ -56,8 +56,8 @@ impl Client {
         self.cut_as(CutId(random_u64()), keyspaces).await
     }
 
-    /// Same as [`Client::cut`], with an id that the caller has drawn at random. A caller that gives up or loses the
-    /// response can release the cut with this id ([`Client::end_cut`]). An id can be used only once.
+    /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
+    /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once.
     ///
     /// # Errors
     /// See [`Client::cut`].
@@ -74,7 +74,8 @@ impl Client {
         Cut::new(self.clone(), wire)
     }
 
-    /// Releases a cut whose response never arrived. All groups are notified.
+    /// Releases a cut by its id and notifies all groups. Use this method if the response to the cut request never
+    /// arrived.
     ///
     /// # Errors
     /// No router can be reached. The replicas then discard the cut within 60 s.

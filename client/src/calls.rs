@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// Maximum number of calls that wait for the background task.
+/// Maximum number of calls queued for the background task.
 const QUEUE: usize = 1024;
 /// Maximum number of unanswered calls on the stream.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -87,8 +87,8 @@ impl CallStream {
             .unwrap_or_else(|_| Err(AttemptError::Lost("no response before the deadline".into())))
     }
 
-    /// The queue of the background task. Starts a new task if there is none: the task ends with the runtime on which it
-    /// was started.
+    /// Returns the queue of the background task. Starts a new task if none is running. A task ends when the runtime
+    /// that started it shuts down.
     fn queue(&self, router: &Transport) -> mpsc::Sender<QueuedCall> {
         let mut known = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(queue) = known.as_ref().filter(|queue| !queue.is_closed()) {
@@ -101,7 +101,7 @@ impl CallStream {
     }
 }
 
-/// Opens a stream whenever calls are waiting, and uses it until it breaks. Ends when no more calls can arrive.
+/// Opens a stream when calls are queued, and uses the stream until it breaks. Returns when the queue is closed.
 async fn run(router: Transport, mut queue: mpsc::Receiver<QueuedCall>) {
     while let Some(first) = queue.recv().await {
         match open(&router).await {
@@ -147,7 +147,7 @@ impl QueuedCall {
     }
 }
 
-/// One connection of the stream, from opening to break.
+/// State of one gRPC stream, from when it opens until it breaks.
 #[derive(Default)]
 struct CallConnection {
     last_id: u64,
@@ -156,7 +156,7 @@ struct CallConnection {
 }
 
 impl CallConnection {
-    /// Sends calls and delivers responses until the stream breaks or no more calls can arrive. Returns the reason.
+    /// Sends calls and delivers responses until the stream breaks or the queue is closed. Returns why it stopped.
     async fn exchange(
         &mut self,
         messages: &mpsc::Sender<TransactionPipelineRequest>,

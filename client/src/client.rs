@@ -207,8 +207,8 @@ impl ClientInner {
         }
     }
 
-    /// Sends a write under a new idempotency key. All attempts use the same key. `keyed` builds the request for a given
-    /// key.
+    /// Sends a write under a new idempotency key. All attempts use the same idempotency key. The closure `keyed` builds
+    /// the request for a given idempotency key.
     pub(crate) async fn write<Q: Unary>(
         &self,
         keyspace: &str,
@@ -221,8 +221,8 @@ impl ClientInner {
             let key_guard = Arc::new(self.next_key(until).await?);
             match self.call(keyed(key_guard.key.into()), until).await {
                 Ok(answer) => return Ok((answer, key_guard)),
-                // Nothing was applied, and no attempt was lost. The client id is older than the keyspace's retention,
-                // so get a new one.
+                // Nothing was applied, and no attempt has an unknown outcome. The client id is older than the
+                // keyspace's idempotency retention, so get a new id.
                 Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !renewed => {
                     renewed = true;
                     self.current_identity.retire(key_guard.key.client);
@@ -253,7 +253,7 @@ impl ClientInner {
     async fn identity(&self, until: Instant) -> Result<Arc<ClientIdentity>, Error> {
         match self.current_identity.current() {
             Some(identity) if !identity.aged(identity::now()) => return Ok(identity),
-            // Another task is already requesting a new id. Use the old one until then.
+            // Another task is already requesting a new id. Use the old id until the new one arrives.
             Some(identity) if self.current_identity.opening.try_lock().is_err() => return Ok(identity),
             _ => {}
         }
@@ -311,8 +311,8 @@ impl FinalError {
         span.end_badly(Failed { code, reason });
     }
 
-    /// Converts this result to an error that has no write to look up. Use it for requests that change nothing or have
-    /// no idempotency key.
+    /// Converts this into an `Error` that carries no `UnfinishedWrite` for an outcome lookup. Use it for requests that
+    /// change nothing or have no idempotency key.
     pub(crate) fn error(self) -> Error {
         match self {
             FinalError::Rejected(error) => Error::Request(error),

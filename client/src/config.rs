@@ -133,8 +133,8 @@ impl Config {
         self
     }
 
-    /// Sends this token with every call. Over unencrypted connections, the token is sent only to this machine: see
-    /// [`Config::token_in_clear`].
+    /// Sends this token with every call. Over unencrypted connections, the token is sent only to loopback addresses:
+    /// see [`Config::token_in_clear`].
     #[must_use]
     pub fn token(mut self, token: Token) -> Self {
         self.token = Some(token);
@@ -159,7 +159,8 @@ impl Config {
         self.deadline
     }
 
-    /// Creates a connection object. It connects on first use, and again whenever the connection has broken.
+    /// Creates a transport to `address`. The transport connects on first use, and reconnects whenever the connection
+    /// has broken.
     pub(crate) fn transport(&self, address: &str) -> Result<Transport, Error> {
         let address = match (address.contains("://"), &self.tls) {
             (true, _) => address.to_owned(),
@@ -172,8 +173,8 @@ impl Config {
             Some(token) if self.token_in_clear || !transport.is_overheard() => Ok(transport.showing(token.clone())),
             Some(_) => Err(Error::Config {
                 reason: format!(
-                    "the client does not send the token to {address}, because the connection is not encrypted; use TLS or a \
-                     loopback address, or allow it (`Config::token_in_clear`, `--token-in-clear`)"
+                    "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \
+                     address, or allow it (`Config::token_in_clear`, `--token-in-clear`)"
                 ),
             }),
         }

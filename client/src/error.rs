@@ -32,7 +32,8 @@ pub enum Error {
         /// The transaction, for the lookup.
         transaction: UnfinishedTransaction,
     },
-    /// Every attempt of a transaction was aborted, and its time or attempts are used up. Nothing was applied.
+    /// Every attempt of a transaction was aborted, and the deadline or the attempt limit was reached. Nothing was
+    /// applied.
     #[error(
         "gave up at attempt {attempts} ({last}); the transaction was not applied; retry it later or with a longer deadline"
     )]
@@ -107,8 +108,8 @@ impl Error {
     }
 }
 
-/// A write whose outcome is unknown. While this object exists, the servers keep the outcome for this client, within the
-/// keyspace's retention.
+/// A write whose outcome is unknown. While this object exists, the client's low-water mark does not pass the write. The
+/// servers therefore keep its outcome, up to the keyspace's idempotency retention.
 #[derive(Clone)]
 pub struct UnfinishedWrite {
     pub(crate) keyspace: String,
@@ -117,8 +118,8 @@ pub struct UnfinishedWrite {
 }
 
 impl UnfinishedWrite {
-    /// Refers to a write of another process, by its recorded idempotency key. This client does not make the servers
-    /// keep the outcome, so it may have expired.
+    /// Refers to another process's write by its recorded idempotency key. This object does not make the servers keep
+    /// the outcome, so the outcome may have expired.
     #[must_use]
     pub fn of(keyspace: impl Into<String>, key: Bytes, idempotency: IdempotencyKey) -> Self {
         Self {

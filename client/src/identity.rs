@@ -1,16 +1,16 @@
 //! Client ids and idempotency keys. They make it safe to retry a write.
 //!
-//! A server issues a client id and its issue time. The client numbers its writes under this id. With each write, it
-//! sends a low-water mark: the lowest number that is still unfinished. The groups keep the outcomes of all writes from
-//! that number on.
+//! A server issues a client id together with its issue time. The client gives each write a sequence number under this
+//! id. Each write also carries a low-water mark: the lowest sequence number that is still unfinished. The groups keep
+//! the outcomes of all writes at or above the low-water mark.
 //!
 //! - A number is unfinished while its write is in flight. It stays unfinished while an
 //!   [`UnfinishedWrite`](crate::UnfinishedWrite) with that number exists.
 //! - The client requests a new id after 60 s, long before outcomes expire. Writes in flight keep their old id.
-//! - Attempts of transactions use the same sequence of numbers. The groups expire their outcomes by age and ignore the
-//!   low-water mark.
-//! - The clock for these ages continues while the machine is suspended. If an id is too old nevertheless, the groups
-//!   reject it, and the client requests a new one.
+//! - Transaction attempts take their numbers from the same sequence. The groups expire transaction outcomes by age and
+//!   ignore the low-water mark.
+//! - The clock that measures the age of an id keeps running while the machine is suspended. If an id still gets too
+//!   old, the groups reject it, and the client requests a new one.
 
 use fulcrum_common::{Clock, SystemClock};
 use fulcrum_types::{ClientId, IdempotencyKey, Mono, Sequence, TransactionId};
@@ -74,9 +74,9 @@ impl ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// Returns the id of a transaction that begins now. Its begin time is the server's issue time plus the time that
-    /// has passed on the local clock. The identity is renewed every minute, so the result stays close to the servers'
-    /// time.
+    /// Returns the id of a transaction that begins now. The begin time is the client id's issue time, from the server,
+    /// plus the local time elapsed since then. The client id is renewed every 60 s, so the begin time stays close to
+    /// the servers' time.
     pub(crate) fn begin(&self, now: Mono) -> TransactionId {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.last = numbers.last.next();
@@ -100,7 +100,7 @@ impl Drop for IdempotencyKeyGuard {
 }
 
 impl IdempotencyKeyGuard {
-    /// Wraps a key that another process issued, to look up its write.
+    /// Wraps an idempotency key that another process issued, for looking up the outcome of that write.
     pub(crate) fn elsewhere(key: IdempotencyKey) -> Self {
         IdempotencyKeyGuard {
             identity: ClientIdentity::new(key.client, key.issued_at_ms),
@@ -126,7 +126,7 @@ impl CurrentIdentity {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(identity);
     }
 
-    /// Discards an id that the groups reject as too old. Does nothing if another id is current.
+    /// Discards a client id that the groups rejected as too old. Does nothing if that id has already been replaced.
     pub(crate) fn retire(&self, client: ClientId) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         current.take_if(|identity| identity.client == client);

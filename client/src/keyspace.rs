@@ -154,8 +154,8 @@ impl Keyspace {
         self.write(key, Mutation::Delete)
     }
 
-    /// Sets the value of a key if the key still has this version. [`WriteResult::applied`] tells whether it did.
-    /// [`Write::only_if`] supports other conditions.
+    /// Sets the value of a key if the key still has this version. [`WriteResult::applied`] tells whether the write was
+    /// applied. [`Write::only_if`] supports other conditions.
     pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: impl IntoBytes) -> Write<'_> {
         self.put(key, value).only_if(Condition::VersionIs(expected))
     }
@@ -273,10 +273,11 @@ impl Get<'_> {
         Ok(got)
     }
 
-    /// Submits the request to a pipeline. Waits for room in the pipeline and returns a future for the response.
+    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
+    /// response.
     ///
     /// # Errors
-    /// The pipeline has no room before the deadline.
+    /// The pipeline stays full until the deadline.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<GetResult>, Error> {
         let until = self.keyspace.client.inner.until(self.options.deadline);
         pipeline.get(self.request(), self.options, until).await
@@ -295,7 +296,7 @@ pub struct Write<'a> {
 impl Write<'_> {
     deadline!();
 
-    /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether it did.
+    /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
     pub fn only_if(mut self, condition: Condition) -> Self {
         self.op.condition = condition;
         self
@@ -342,10 +343,11 @@ impl Write<'_> {
         Ok(written)
     }
 
-    /// Submits the request to a pipeline. Waits for room in the pipeline and returns a future for the response.
+    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
+    /// response.
     ///
     /// # Errors
-    /// The pipeline has no room before the deadline, or no router issues a client id.
+    /// The pipeline stays full until the deadline, or no router issues a client id.
     pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
         use v1::pipeline_op::Op;
         let inner = &self.keyspace.client.inner;

@@ -107,7 +107,7 @@ pub use fulcrum_types::{
     WatchPosition, WatchToken, WriteOp, WriteOutcome,
 };
 
-/// Compiles the examples of the documentation.
+/// Compiles the examples in `docs/transactions.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/transactions.md")]
 struct Documents;

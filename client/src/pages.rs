@@ -54,8 +54,8 @@ impl<T> Pages<T> {
         self.retries = Retries::new(false);
     }
 
-    /// Returns the next page. `open` opens a stream at the current position, at the given router and with the given
-    /// deadline.
+    /// Returns the next page. If no stream is open, the closure `open` opens one at the current position. It receives
+    /// the router's transport and the deadline.
     pub(crate) async fn next<F>(
         &mut self,
         inner: &ClientInner,

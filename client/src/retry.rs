@@ -1,11 +1,11 @@
 //! The decision table for one request: what to do after each failed attempt. It does no I/O.
 //!
-//! The router already retries within the deadline that it receives. The client retries what a router cannot:
-//! unreachable routers, broken connections and errors caused by overload. All attempts of a write carry the same
+//! The router already retries within the deadline that it receives. The client retries after failures that a router
+//! cannot handle: unreachable routers, broken connections and overload. All attempts of a write carry the same
 //! idempotency key.
 //!
-//! If an attempt of a write may have been applied, later errors do not change that. Only a successful response or an
-//! abort of the transaction settles the outcome.
+//! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
+//! response or an abort of the transaction settles the outcome.
 
 use fulcrum_common::routing::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
@@ -55,8 +55,8 @@ impl Retries {
         }
     }
 
-    /// For requests whose every attempt puts load on the cluster, and whose id can be used only once. Such a request is
-    /// retried only while it could not be sent.
+    /// Creates the state for a request that is sent at most once, such as a cut request. Each attempt is expensive for
+    /// the cluster, and the request's id is single-use. The client retries only attempts that could not be sent.
     pub(crate) fn once() -> Self {
         Self {
             once: true,
@@ -105,8 +105,8 @@ impl Retries {
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
-            // The last attempt often has too little time left to find the reason, so add the reason from an earlier
-            // attempt.
+            // The last attempt often times out before it learns the cause of the failure, so add the cause from an
+            // earlier attempt.
             Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
                 Some(before) => format!("{reason}; earlier attempt: {before}"),
                 None => reason.clone(),

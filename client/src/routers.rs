@@ -90,8 +90,8 @@ pub(crate) async fn attempt<Q: Unary>(
     }
 }
 
-/// Rounds up to whole milliseconds. First attempts then all have the same timeout, which HTTP/2 header compression
-/// encodes as one byte.
+/// Rounds up to whole milliseconds. All first attempts then send the same timeout header, which HTTP/2 header
+/// compression encodes as one byte.
 fn in_whole_ms(left: Duration) -> Duration {
     Duration::from_millis(u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX))
 }

@@ -43,7 +43,7 @@ pub(crate) trait Unary: Clone + Send + Sync {
         attempt(router.channel.clone(), self, left, trace)
     }
 
-    /// Whether this request changes anything. Some methods both read and write.
+    /// Whether this request changes anything. Some methods are a read or a write, depending on the request.
     fn is_write(&self) -> bool {
         Self::WRITE
     }
@@ -199,8 +199,8 @@ pub(crate) fn failure(status: &Status) -> AttemptError {
     }
 }
 
-/// Converts the status of a stream that could not be opened. Nothing was sent on it. A rejected token is final, because
-/// every router rejects it. After any other error, another router may accept the stream.
+/// Converts the status of a stream that could not be opened. Nothing was sent on it. An authentication error is final,
+/// because every router rejects the same token. After any other error, another router may accept the stream.
 pub(crate) fn not_opened(status: &Status) -> AttemptError {
     match status::error_from_status(status) {
         error @ RequestError::Unauthenticated => AttemptError::Rejected(error),
@@ -208,8 +208,8 @@ pub(crate) fn not_opened(status: &Status) -> AttemptError {
     }
 }
 
-/// Converts the status of a stream that broke. If the token has expired or was revoked, requests sent before may still
-/// have been applied.
+/// Converts the status of a stream that broke. An expired or revoked token counts as a lost response, because earlier
+/// requests on the stream may have been applied.
 pub(crate) fn broke(status: &Status) -> AttemptError {
     match failure(status) {
         AttemptError::Rejected(RequestError::Unauthenticated) => {

@@ -47,7 +47,7 @@ impl Session {
         self.with(|token| token.clone())
     }
 
-    /// Adds the positions that another session has seen. Later reads are not older than either session.
+    /// Adds the positions that another session has seen. Later reads return no data older than either session has seen.
     pub fn merge(&self, token: &SessionToken) {
         self.with(|own| own.merge(token));
     }

@@ -46,7 +46,8 @@ pub(crate) struct Route {
 pub(crate) enum DirectError {
     /// The final result of the request.
     Final(FinalError),
-    /// A router may succeed, for example because it reaches nodes that this client cannot reach.
+    /// The caller should retry through a router. A router may succeed, for example because it reaches nodes that this
+    /// client cannot reach.
     AskRouter(Retries),
 }
 
@@ -141,7 +142,8 @@ impl SmartRouting {
                 Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. }) if retries.not_reached() => {
                     return Err(DirectError::AskRouter(retries));
                 }
-                // The mode may just have changed. A router then reads at the new default level.
+                // Retry through a router. The keyspace's replication mode may just have changed, and a router reads at
+                // the new default level.
                 Next::Fail(RequestError::IllegalLevel { .. }) => return Err(DirectError::AskRouter(retries)),
                 Next::Pause(pause) if now + pause >= until => return Err(ended(attempts.out_of_time())),
                 Next::Pause(pause) => {

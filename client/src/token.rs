@@ -137,7 +137,8 @@ fn changed(path: &Path) -> Option<SystemTime> {
 }
 
 fn read(path: &Path) -> Result<(HeaderValue, Option<SystemTime>), String> {
-    // Read the modification time first. If the file changes in between, the next check then reads it again.
+    // Read the modification time before the content. If the file changes between the two reads, the next check reloads
+    // it.
     let changed = changed(path);
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read the token file {}: {error}", path.display()))?;

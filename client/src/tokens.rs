@@ -41,8 +41,8 @@ impl fmt::Debug for NewToken {
 }
 
 impl Admin {
-    /// Creates a token. It is valid immediately at the router that created it, and at the others as soon as they learn
-    /// about it.
+    /// Creates a token. The router that created the token accepts it immediately. Other routers accept it as soon as
+    /// they learn about it.
     ///
     /// # Errors
     /// The name is taken, or the rights are invalid.
@@ -75,7 +75,8 @@ impl Admin {
         Ok(tokens.collect::<Result<_, Malformed>>()?)
     }
 
-    /// Replaces the rights of a token, given by id or name. Its open streams end. The client can open them again.
+    /// Replaces the rights of a token, given by id or name. Streams opened with the token end. The client can open them
+    /// again.
     ///
     /// # Errors
     /// The token does not exist, or the rights are invalid.
@@ -87,7 +88,7 @@ impl Admin {
         Ok(self.call(request).await?.try_into()?)
     }
 
-    /// Revokes a token, given by id or name, and returns its id. Its open streams end.
+    /// Revokes a token, given by id or name, and returns its id. Streams opened with the token end.
     ///
     /// # Errors
     /// The token does not exist.

@@ -1,11 +1,11 @@
 //! A single HTTP/2 connection to one server, optionally encrypted.
 //!
-//! tonic's own channel adds a queue, a timer and several layers to each request. For a caller on one thread, they take
-//! up to a tenth of the time of a call. This module passes requests directly to hyper instead.
+//! tonic's own channel adds a queue, a timer and several layers to each request. For a single-threaded caller, this
+//! overhead is up to 10% of a call's time. This module passes requests directly to hyper instead.
 //!
-//! The connection is opened on first use, and again after it has closed. Callers that arrive while an attempt to
-//! connect is running share its result. A connection counts as open only after the server has sent something on it. A
-//! server that rejects the client's certificate sends the rejection as its first data, so no request is lost.
+//! The connection is opened on first use, and again after it has closed. Callers that arrive during a connection
+//! attempt share its result. A connection counts as open only after the server has sent data on it. A server that
+//! rejects the client's certificate sends the rejection first, so the client sends no request on a rejected connection.
 
 use crate::error::Error;
 use crate::token::Token;
@@ -92,13 +92,14 @@ impl Transport {
         })
     }
 
-    /// Returns the same connection with a token that is sent in every call.
+    /// Returns the same connection, set to send `token` with every call.
     pub(crate) fn showing(mut self, token: Token) -> Self {
         self.token = Some(token);
         self
     }
 
-    /// Whether others may be able to read the traffic: it is not encrypted and leaves this machine.
+    /// Whether the traffic is open to eavesdropping: it is not encrypted, and the server's address is not a loopback
+    /// address.
     pub(crate) fn is_overheard(&self) -> bool {
         if self.server.tls.is_some() {
             return false;
@@ -109,7 +110,7 @@ impl Transport {
     }
 }
 
-/// The URI scheme with or without encryption.
+/// Returns the URI scheme: `https` if `encrypted`, otherwise `http`.
 fn scheme(encrypted: bool) -> Scheme {
     match encrypted {
         true => Scheme::HTTPS,
@@ -131,12 +132,12 @@ where
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_EVERY)
         .keep_alive_timeout(KEEP_ALIVE_WITHIN)
-        // Responses to cancelled calls count as protocol errors of the server. By default, the 1,024th such error would
-        // close the connection and fail all its calls.
+        // The HTTP/2 library counts responses to cancelled calls as protocol errors of the server. By default, the
+        // 1,024th such error would close the connection and fail all its calls.
         .max_local_error_reset_streams(None);
     let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
-        // Requests in flight receive the error themselves.
+        // Only log the error. Each request in flight receives it separately.
         if let Err(error) = connection.await {
             tracing::debug!(%error, "connection closed with an error");
         }
@@ -188,7 +189,7 @@ impl Server {
         let usual = if self.tls.is_some() { 443 } else { 80 };
         let socket = TcpStream::connect((host, self.authority.port_u16().unwrap_or(usual))).await?;
         socket.set_nodelay(true)?;
-        // The receiver may be gone.
+        // Ignore send errors: the receiver may have been dropped.
         let notify = |heard: oneshot::Sender<_>| move |word| drop(heard.send(word));
         let Some(tls) = &self.tls else {
             return speak(async |heard| Ok(Heard::new(socket, notify(heard)))).await;

@@ -1,8 +1,8 @@
 //! Watches: stream every change of the selected keys exactly once, in log order within each group.
 //!
 //! - If a stream breaks, the client opens a new one at the same position. The caller notices only a pause.
-//! - Every event moves the [token](WatchEvents::token). Another process, or this one after a restart, can resume with
-//!   it. No change is then missed or repeated.
+//! - Every event advances the [token](WatchEvents::token). Another process, or this one after a restart, can resume
+//!   from the token without missing or repeating a change.
 //! - The stream ends with an error if it cannot be resumed. Examples: the log was compacted, or an `async` failover has
 //!   lost changes that were already reported.
 
@@ -27,9 +27,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Streaming};
 
-/// Default time without contact to the servers after which a broken watch fails.
+/// Default for how long a broken watch keeps retrying, counted from the last message from a server.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Routers report progress every 500 ms. If a group is not served, they end the watch after 30 s, before this timeout.
+/// Maximum time without a message before the stream counts as broken. Routers report progress every 500 ms. If a group
+/// is unavailable, the router ends the watch after 30 s, before this timeout.
 const QUIET_MAX: Duration = Duration::from_secs(45);
 
 /// An event of a watch.
@@ -49,7 +50,7 @@ pub enum WatchEvent {
         /// The key and what happened to it.
         change: Change,
     },
-    /// All changes up to this position were reported. Also sent if there were none.
+    /// The watch has reported all changes up to this position. This event is sent even if there were no changes.
     Progress(WatchProgress),
 }
 
@@ -132,7 +133,7 @@ impl Watch {
         self
     }
 
-    /// Sets the time without contact to the servers after which a broken watch fails. Default: 60 s.
+    /// Sets how long a broken watch keeps retrying, counted from the last message from a server. Default: 60 s.
     pub fn stall_timeout(mut self, stall_timeout: Duration) -> Self {
         self.stall_timeout = stall_timeout;
         self

@@ -10,7 +10,7 @@ pub struct Budget {
     most: usize,
 }
 
-/// Bytes that are in use until this is dropped.
+/// A reservation of bytes in a budget. Dropping it releases the bytes.
 #[derive(Debug)]
 pub struct Share {
     held: Arc<AtomicUsize>,
@@ -27,8 +27,8 @@ impl Budget {
         }
     }
 
-    /// Adds bytes in use, even above the limit, because they have already been received. Check [`Budget::is_spent`]
-    /// before receiving more.
+    /// Counts `bytes` as in use, even above the limit, because they have already been received. Check
+    /// [`Budget::is_spent`] before receiving more.
     #[must_use]
     pub fn take(&self, bytes: usize) -> Share {
         self.held.fetch_add(bytes, Ordering::Relaxed);

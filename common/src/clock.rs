@@ -29,8 +29,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// One moment on both clocks of the machine. It converts monotonic times to wall times. Use it only for display: no
-/// decision may depend on the results.
+/// Simultaneous readings of the monotonic clock and the wall clock, used to convert monotonic times to wall times. Use
+/// it only for display: no decision may depend on the results.
 #[derive(Clone, Copy, Debug)]
 pub struct Anchor {
     mono: Mono,
@@ -52,7 +52,7 @@ impl Anchor {
             };
             (after.since(before), anchor)
         };
-        // Repeat the reading if the thread was interrupted between the two clocks.
+        // Read again if the thread was interrupted between the two clock readings.
         let (mut took, mut best) = read();
         for _ in 0..3 {
             if took <= CLOSE {
@@ -102,7 +102,7 @@ fn nanos(seconds: i64, nanos: i64) -> u64 {
         .saturating_add(u64::try_from(nanos).unwrap_or(0))
 }
 
-/// A clock for tests that moves only on request.
+/// A fake clock for tests. It moves only when a test sets or advances it.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     mono_ns: AtomicU64,

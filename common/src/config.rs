@@ -186,7 +186,7 @@ pub fn check_deadline(key: &str, deadline: Duration) -> Result<(), ConfigError> 
     Ok(())
 }
 
-/// Rejects a limit of 0. `what` is the limited item.
+/// Rejects a limit of 0. `what` names the thing that is limited, for the error message.
 pub fn check_most(key: &str, most: u32, what: &str) -> Result<(), ConfigError> {
     if most == 0 {
         return Err(invalid(key, format!("with 0, no {what} is accepted; use 1 or more")));

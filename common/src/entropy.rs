@@ -22,7 +22,8 @@ fn from_system() -> Option<u64> {
 }
 
 /// Fallback if `/dev/urandom` is missing. The standard library seeds its hash maps from the system once per thread and
-/// changes the seed for every map. The process id and thread id separate two processes or threads.
+/// changes the seed for every map. Hashing the process id and thread id makes the values differ between processes and
+/// threads.
 fn from_hasher() -> u64 {
     RandomState::new().hash_one((std::process::id(), std::thread::current().id()))
 }

@@ -1,12 +1,12 @@
 //! The duration of a failover: all timers between the failure of a primary and the next acknowledged write.
 //!
-//! The list contains every deliberate wait of the protocol, with the values of the keyspace. Each entry names the
+//! The list contains every deliberate wait of the protocol, computed from the keyspace's options. Each entry names the
 //! setting that changes it. Delays that depend on machines and networks count as 0: a round of messages, an fsync, a
-//! compare-and-swap. The metrics and logs of real failovers show those.
+//! compare-and-swap. The metrics and logs of real failovers show these delays.
 //!
-//! The [pauses](FailoverPauses) between failovers are separate. They apply only if a group fails over again soon while
-//! the node of its primary still has its lease. Nodes configure them, not keyspaces. Groups in `raft` and `paxos` have no
-//! such pauses.
+//! The [pauses](FailoverPauses) between failovers are not in the list. They apply only if a group fails over again
+//! soon, and the primary's node still holds its node lease. The pauses are node settings, not keyspace options. Groups
+//! in `raft` and `paxos` have no such pauses.
 //!
 //! Sources: `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` in
 //! `shard-node/replication/src/ordered`. The node passes the values to them in `shard-node/src/node/settings.rs`.
@@ -15,7 +15,7 @@ use crate::keyspace::{CAMPAIGN_INTERVAL, KeyspaceOptions};
 use fulcrum_types::Mode;
 use std::time::Duration;
 
-/// How many times a candidate of an `async` group lets a more advanced replica go first.
+/// Maximum number of times that a candidate in an `async` group defers its campaign to a more up-to-date replica.
 const DEFERRALS: u32 = 3;
 
 /// One wait of a failover.
@@ -29,7 +29,7 @@ pub struct Wait {
     pub setting: Option<&'static str>,
     /// Duration in the best case.
     pub least: Duration,
-    /// Duration if another replica has failed too, or its response is missing.
+    /// Duration in the worst case: another replica has failed too, or its response is missing.
     pub most: Duration,
 }
 
@@ -44,7 +44,7 @@ pub struct FailoverPauses {
 }
 
 impl FailoverPauses {
-    /// Returns the longer value of each field. This is the longest pause, whichever node campaigns.
+    /// Returns the maximum of each field. The result bounds the pause, whichever node campaigns.
     #[must_use]
     pub fn or_longer(self, other: Self) -> Self {
         Self {
@@ -89,7 +89,8 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         most,
     };
     let voting = options.mode.is_voting();
-    // The backups that can campaign if the first candidate has failed too. A voting group needs a majority.
+    // The number of backups that can still campaign if the first candidate has failed too. A voting group needs a
+    // majority.
     let others_in_line = match voting {
         true => (options.replication_factor / 2).saturating_sub(1),
         false => options.replication_factor.saturating_sub(2),
@@ -111,7 +112,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         ),
         wait(
             Phase::Detect,
-            "earlier candidates that are also down",
+            "higher-priority candidates that are also down are skipped",
             None,
             Duration::ZERO,
             CAMPAIGN_INTERVAL * others_in_line,
@@ -128,17 +129,17 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         let what = "the other backups report their log positions";
         waits.push(wait(Phase::Detect, what, None, Duration::ZERO, CAMPAIGN_INTERVAL));
     }
-    // Each deferral takes two pauses. The candidate then queries the other replicas again, which takes up to one more
-    // pause.
+    // Each deferral takes two campaign intervals. The candidate then queries the other replicas again, which takes up
+    // to one more interval.
     let others_first = CAMPAIGN_INTERVAL * 3 * DEFERRALS;
     if options.mode == Mode::Async && others_in_line > 0 {
-        let what = "a candidate with a longer log or more connections goes first";
+        let what = "the candidate defers to one with a longer log or more connections";
         waits.push(wait(Phase::Detect, what, None, Duration::ZERO, others_first));
     }
     let what = "a compare-and-swap records the new epoch, and is repeated if its outcome is unknown";
     waits.push(wait(Phase::Fence, what, None, Duration::ZERO, CAMPAIGN_INTERVAL));
     if options.mode == Mode::Sync && others_in_line > 0 {
-        let what = "another silent replica is removed from the in-sync set";
+        let what = "another unresponsive replica is removed from the in-sync set";
         waits.push(wait(
             Phase::CatchUp,
             what,

@@ -1,8 +1,8 @@
 //! In-flight requests, indexed by a monotonically increasing id.
 //!
-//! Most requests complete soon, in about the order in which they started. Recent ones are therefore kept in a queue,
-//! where the id determines the position. This needs no hashing and avoids cache misses. Older ones move to a map, so
-//! that a single slow request does not keep the queue long.
+//! Most requests complete soon, in about the order in which they started. The table therefore keeps recent requests in
+//! a queue, where the id determines the position. This needs no hashing and avoids cache misses. Older requests move to
+//! a map, so that a single slow request does not make the queue grow.
 
 use foldhash::fast::RandomState;
 use std::collections::{HashMap, VecDeque};

@@ -153,7 +153,7 @@ fn hash_tag(key: &[u8]) -> Option<&[u8]> {
 #[must_use]
 pub fn slot_of(key: &[u8], partitioning: Partitioning) -> Slot {
     let hash = xxh3_64(partitioning.partition_key(key));
-    // The value is below `SLOTS`, so it fits.
+    // The remainder is below `SLOTS`, so it fits in a `u16`.
     Slot((hash % u64::from(SLOTS)) as u16)
 }
 

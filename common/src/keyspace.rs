@@ -16,10 +16,10 @@ use thiserror::Error;
 pub const MAX_REPLICATION_FACTOR: u32 = 7;
 /// Maximum number of groups per keyspace.
 pub const MAX_GROUPS: u32 = 127;
-/// A single transaction of the metadata store creates a keyspace. It writes the head and one part of the map, and the
-/// configuration of each group.
+/// A single transaction of the metadata store creates a keyspace. It writes the head of the cluster map, one part of
+/// the map, and the configuration of each group.
 const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
-/// Maximum heartbeat, lease and grace. A failover never has to wait longer.
+/// Upper limit for the `heartbeat`, `lease` and `grace` options. A failover never has to wait longer.
 const LONGEST_GRACE: Duration = Duration::from_secs(600);
 /// Maximum retention of outcomes and tombstones, because they use memory.
 const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -141,7 +141,7 @@ pub struct KeyspaceOptions {
     pub delimiter: Option<char>,
     /// How long the outcome of a write is kept for retries.
     pub idempotency_retention: Duration,
-    /// How long a deleted or expired key leaves a versioned tombstone.
+    /// How long the versioned tombstone of a deleted or expired key is kept.
     pub tombstone_retention: Duration,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
@@ -213,7 +213,7 @@ impl KeyspaceOptions {
             return Err(contradiction(
                 format!("mode = {}", self.mode),
                 "default_level = linearizable",
-                "use bounded, session or eventual, or mode = sync, raft or paxos",
+                "use level bounded, session or eventual, or set mode = sync, raft or paxos",
             ));
         }
         if self.mode.is_voting() {
@@ -233,8 +233,8 @@ impl KeyspaceOptions {
         }
         if !self.mode.may_lose_writes() && self.tombstone_retention < 2 * MAX_TRANSACTION_AGE {
             let reason = format!(
-                "use at least {} s (twice the maximum transaction age), so that no version seen by a transaction \
-                 recurs",
+                "use at least {} s (twice the maximum transaction age), so that a key version read by a \
+                 transaction is not reused",
                 2 * MAX_TRANSACTION_AGE.as_secs()
             );
             return Err(value("tombstone_retention", reason));
@@ -278,7 +278,7 @@ fn majority(replicas: u32) -> u32 {
     replicas / 2 + 1
 }
 
-/// The options of a keyspace as users write them, with names for the choices. Options that are `None` get their
+/// The options of a keyspace as users write them, with enum values as strings. Options that are `None` get their
 /// defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceSpec {
@@ -298,7 +298,7 @@ pub struct KeyspaceSpec {
     pub delimiter: Option<String>,
     /// How long the outcome of a write is kept for retries.
     pub idempotency_retention: Option<Duration>,
-    /// How long a deleted or expired key leaves a tombstone.
+    /// How long the tombstone of a deleted or expired key is kept.
     pub tombstone_retention: Option<Duration>,
     /// Interval between two heartbeats of a primary.
     pub heartbeat: Option<Duration>,

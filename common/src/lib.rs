@@ -4,7 +4,7 @@
 //!
 //! - [`limits`] and [`key`]: the limits of keys and values, and the slot of a key. [`ring`] proposes a group for each
 //!   slot. `fulcrum-placement` proposes the nodes of each group.
-//! - [`keyspace`] and [`map`]: the keyspaces and the assignment in force. [`metadata`] stores them behind a trait that
+//! - [`keyspace`] and [`map`]: the keyspaces and the current cluster map. [`metadata`] stores them behind a trait that
 //!   etcd can implement.
 //! - [`routing`] - chooses the node for a request and decides about retries.
 //! - [`wire`] - the only module that knows protocol buffers. [`record`]: the encoding of stored data and of messages

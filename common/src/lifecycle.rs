@@ -3,8 +3,8 @@
 //! The readiness probe reports the stage, for example during a rolling restart. Long-lived streams end by themselves
 //! when the service stops.
 //!
-//! Readiness depends only on the stage. Such a service listens only once it has the cluster map, and then serves from
-//! that map even if the metadata store is down.
+//! Readiness depends only on the stage. The service starts to listen only after it has loaded the cluster map. It then
+//! serves from that map even if the metadata store is down.
 
 use crate::error::StartError;
 use crate::metrics_server::Readiness;
@@ -110,7 +110,7 @@ impl ServiceThread {
     /// Blocks until the thread has ended.
     pub fn join(&mut self) {
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread is already in the log.
+            // Ignore the result: if the thread panicked, the panic is already in the log.
             let _ = thread.join();
         }
     }

@@ -18,13 +18,13 @@ pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
 pub const MAX_PARTICIPANTS: usize = 32;
 /// Maximum age of a transaction, from before its first read to its decision, in each group's replicated time.
 pub const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(30);
-/// Maximum difference between the replicated times of two groups. After wrong clocks were corrected, groups that took
-/// writes meanwhile stay ahead of the others, so large differences are legitimate. The bound only catches timestamps in
-/// a wrong unit.
+/// Maximum difference between the replicated times of two groups. A group that accepted writes while the clocks were
+/// wrong can stay ahead after the clocks are corrected, so large differences are legitimate. The bound only catches
+/// timestamps in a wrong unit.
 pub const MAX_GROUP_TIME_SPREAD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Maximum number of rows that one scan of one group returns.
 pub const MAX_SCAN_ROWS: u32 = 10_000;
-/// Number of rows of a scan without a limit.
+/// Default row limit for a scan that specifies none.
 pub const DEFAULT_SCAN_ROWS: u32 = 1_000;
 /// Approximate maximum size of keys and values that one scan of one group returns.
 pub const MAX_SCAN_BYTES: u32 = 4 * 1024 * 1024;

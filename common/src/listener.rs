@@ -1,5 +1,5 @@
-//! Everything that each service offers besides its own API: the standard health service, reflection, typed errors for
-//! expired deadlines ([`DeadlineLayer`]) and connection limits ([`ConnectionLimits`]).
+//! What every service offers besides its own API: the standard health service, reflection, typed errors for expired
+//! deadlines ([`DeadlineLayer`]) and connection limits ([`ConnectionLimits`]).
 //!
 //! The health service reports each served API by name, and the whole process under the empty name, as the gRPC standard
 //! requires. A service that stops reports `NOT_SERVING` under every name and ends all health watches. Otherwise these
@@ -48,8 +48,8 @@ impl Health {
     pub async fn stops(mut self) {
         for name in self.services.iter().chain([&WHOLE]) {
             self.reporter.set_service_status(name, ServingStatus::NotServing).await;
-            // Clearing the status ends the watches after they have delivered it. The second call sets the status for
-            // later checks.
+            // Clearing the status ends the watches after they have delivered `NOT_SERVING`. The status is then set
+            // again for later health checks.
             self.reporter.clear_service_status(name).await;
             self.reporter.set_service_status(name, ServingStatus::NotServing).await;
         }

@@ -66,8 +66,8 @@ impl Default for LogRateLimiters {
 impl LogRateLimiters {
     const EACH: LogRateLimiter = LogRateLimiter::new(20, Duration::from_secs(10));
 
-    /// Counts a line of this kind. Returns `None` if the line must be suppressed, otherwise the number of lines
-    /// suppressed before.
+    /// Counts a line of this kind. Returns `None` if the line must be suppressed. Otherwise returns the number of lines
+    /// suppressed in the interval that has just ended, if any.
     pub fn admits(&self, kind: &'static str) -> Option<u64> {
         let now = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,8 @@
-//! The cluster map, which all processes use for routing. Each version is a consistent whole.
+//! The cluster map, which all processes use for routing. Each version is a complete, consistent snapshot.
 //!
-//! The map lists the keyspaces, the group of each slot, and the nodes of each group. It does not contain the primaries:
-//! those are in the groups' configurations, which change much more often. This module changes a copy of the map without
-//! I/O. [`crate::metadata::ClusterStore`] puts the copy in force.
+//! The map lists the keyspaces, the group of each slot, and the nodes of each group. Primaries are not in the map but
+//! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
+//! [`crate::metadata::ClusterStore`] commits the changed copy to the metadata store.
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
@@ -19,7 +19,7 @@ use thiserror::Error;
 pub struct ClusterId(String);
 
 impl ClusterId {
-    /// Creates an id from a name. It must have the same form as the name of a keyspace.
+    /// Creates an id from a name. The name must follow the rules for keyspace names.
     pub fn new(name: impl Into<String>) -> Result<Self, OptionsError> {
         let name = name.into();
         validate_name(&name)?;
@@ -68,7 +68,7 @@ impl NodeInfo {
 /// A shard group: its keyspace and its nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardGroup {
-    /// The keyspace of the group's slots.
+    /// The keyspace that the group belongs to.
     pub keyspace: KeyspaceId,
     /// The nodes with a replica. The first one is likely to become the first primary.
     pub replicas: Vec<NodeId>,
@@ -168,7 +168,7 @@ pub enum MapError {
     NodeInUse {
         /// The node.
         node: NodeId,
-        /// The number of groups that place data on the node or list it as a replica.
+        /// The number of groups that have the node as a replica, in the cluster map or in their configuration.
         groups: usize,
     },
     /// The placement settings are invalid.
@@ -177,7 +177,7 @@ pub enum MapError {
     /// The cluster map is full.
     #[error("too many {what}: the cluster has {present} and the limit is {limit}; nothing was created; {advice}")]
     Full {
-        /// The items that exceed the limit.
+        /// The kind of item that exceeds the limit, for example `nodes`.
         what: &'static str,
         /// The present number of items.
         present: usize,
@@ -188,8 +188,8 @@ pub enum MapError {
     },
     /// There are fewer nodes than replicas.
     #[error(
-        "replication_factor = {replication_factor} needs as many nodes, but only {nodes} are registered and not \
-         drained; nothing was changed; start more nodes or use fewer replicas"
+        "replication_factor = {replication_factor} needs that many nodes, but only {nodes} are registered and \
+         not drained; nothing was changed; start more nodes or use fewer replicas"
     )]
     TooFewNodes {
         /// The requested number of replicas.
@@ -218,7 +218,8 @@ pub struct ClusterMap {
     pub(crate) groups: BTreeMap<GroupId, ShardGroup>,
     pub(crate) next_keyspace: KeyspaceId,
     pub(crate) next_group: GroupId,
-    /// Removed groups that had resolved all their commits, as runs of ids: the first group and the length of the run.
+    /// Groups that were removed after all participants had resolved the transactions that these groups committed. Each
+    /// entry is a range of consecutive ids: the first group and the length.
     pub(crate) drained: BTreeMap<GroupId, u64>,
     by_name: BTreeMap<String, KeyspaceId>,
 }
@@ -240,7 +241,7 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the version. It is 0 until the map is in force for the first time.
+    /// Returns the version. It is 0 until the map is first written to the metadata store.
     #[must_use]
     pub fn version(&self) -> MapVersion {
         self.version
@@ -302,7 +303,7 @@ impl ClusterMap {
     }
 
     /// Returns whether a group was removed after every participant had resolved all transactions that the group
-    /// committed. If so, the group did not commit any transaction that is still in doubt.
+    /// committed. If so, a transaction that is still in doubt was not committed by this group.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
         let run = self.drained.range(..=group).next_back();
@@ -314,7 +315,7 @@ impl ClusterMap {
         self.keyspaces.values().filter(|keyspace| keyspace.dropping)
     }
 
-    /// Returns the keyspace of a group's slots.
+    /// Returns the keyspace that a group belongs to.
     #[must_use]
     pub fn keyspace_of(&self, group: GroupId) -> Option<&Arc<Keyspace>> {
         self.keyspace(self.groups.get(&group)?.keyspace)
@@ -347,13 +348,13 @@ impl ClusterMap {
         strict.flat_map(|keyspace| self.participants_of(keyspace.id))
     }
 
-    /// Returns the groups of a keyspace with the keyspace's id, in order.
+    /// Returns the groups of a keyspace in order, each paired with the keyspace's id.
     pub fn participants_of(&self, keyspace: KeyspaceId) -> impl Iterator<Item = Participant> {
         self.groups_of(keyspace)
             .map(move |group| Participant { keyspace, group })
     }
 
-    /// Returns the groups of which a node holds a replica, in order.
+    /// Returns the groups that have a replica on `node`, in order.
     pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = GroupId> {
         self.groups
             .iter()
@@ -477,7 +478,8 @@ impl ClusterMap {
     }
 
     /// Hides a keyspace from clients before its groups are removed. A keyspace that is already hidden stays unchanged.
-    /// Its name stays reserved until [`Self::finish_drop`], so that a repeated drop cannot remove another keyspace.
+    /// The name stays reserved until [`Self::finish_drop`], so that a repeated drop cannot remove a new keyspace with
+    /// the same name.
     pub fn begin_drop(&mut self, name: &str) -> Result<KeyspaceId, MapError> {
         let id = self.dropping_named(name).or_else(|| self.by_name.remove(name));
         let id = id.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?;
@@ -487,8 +489,8 @@ impl ClusterMap {
         Ok(id)
     }
 
-    /// Removes a keyspace and its groups. Returns the groups. `drained` states that the groups had resolved all their
-    /// commits.
+    /// Removes a keyspace and its groups. Returns the groups. `drained` is true if all participants have resolved the
+    /// transactions that the groups committed.
     pub fn finish_drop(&mut self, id: KeyspaceId, drained: bool) -> Vec<GroupId> {
         let groups: Vec<GroupId> = self.groups_of(id).collect();
         self.remove_by_id(id);
@@ -518,7 +520,7 @@ impl ClusterMap {
         if self.keyspaces.remove(&id).is_none() {
             return;
         }
-        // While changes are applied one by one, the name can already belong to a newer keyspace.
+        // Map changes are applied one by one, so the name may already belong to a newer keyspace.
         self.by_name.retain(|_, named| *named != id);
         self.groups.retain(|_, group| group.keyspace != id);
     }

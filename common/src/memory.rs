@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 /// Assumed memory size in bytes, if the system does not report one.
 const UNKNOWN_MACHINE: u64 = 2 * 1024 * 1024 * 1024;
-/// Mount points of control groups and the names of their limit files: version 2, version 2 beside version 1, and
-/// version 1.
+/// The controller, mount point and memory limit file of each cgroup layout: version 2, version 2 alongside version 1,
+/// and version 1.
 const CONTROL_GROUPS: [(&str, &str, &str); 3] = [
     ("", "sys/fs/cgroup", "memory.max"),
     ("", "sys/fs/cgroup/unified", "memory.max"),
@@ -39,8 +39,8 @@ fn machine(root: &Path) -> Option<u64> {
 /// Returns the limits that apply to a control group, given a line `hierarchy:controllers:/path`. The limits of its
 /// ancestors apply too.
 ///
-/// In a container, the path can refer to the host's hierarchy, while only the container's own group is mounted, as the
-/// root. Groups that do not exist are skipped.
+/// In a container, the path can refer to the host's hierarchy, although only the container's own control group is
+/// mounted, at the root. This function therefore skips control groups that do not exist.
 fn limits(root: &Path, line: &str) -> Vec<u64> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {
@@ -113,7 +113,7 @@ mod tests {
 
     const MACHINE: u64 = 8 * 1024 * 1024 * 1024;
 
-    /// Returns the available memory of a machine with 8 GiB and these files.
+    /// Returns the available memory of a fake machine that has 8 GiB and the given files.
     fn with(files: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         let info = ("proc/meminfo", "MemTotal:        8388608 kB\nMemFree:   1 kB\n");

@@ -1,8 +1,8 @@
 //! Metrics that follow the Prometheus conventions: a common prefix, a help text, and the unit in the name.
 //!
 //! Series with the label `keyspace` are removed with their keyspace. The first scrape after [`Metrics::keep_keyspaces`]
-//! removes the series of keyspaces that no longer exist. If a request completes later, it can create such a series
-//! again. The next scrape then removes the series without reporting it.
+//! removes the series of keyspaces that no longer exist. A request that completes after that scrape can create such a
+//! series again. The next scrape then removes the series without reporting it.
 
 use crate::error::StartError;
 use prometheus::core::{Collector, Desc, MetricVec, MetricVecBuilder};

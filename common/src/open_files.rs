@@ -63,10 +63,10 @@ pub fn for_tables() -> usize {
     usize::try_from(share.min(TABLE_FILES_MAX)).unwrap_or(usize::MAX)
 }
 
-/// Returns whether an accepted connection leaves the reserve untouched.
+/// Returns whether an accepted connection's file descriptor is outside the reserve.
 ///
-/// The system assigns the lowest free descriptor. A descriptor below [`for_connections`] therefore proves that
-/// connections do not use the reserve above it, regardless of the service that accepted them.
+/// The operating system assigns the lowest free descriptor. Descriptors from [`for_connections`] upwards form the
+/// reserve. A connection with a lower descriptor therefore does not use the reserve, whichever service accepted it.
 pub(crate) fn leaves_reserve(connection: &impl AsRawFd) -> bool {
     u64::try_from(connection.as_raw_fd()).is_ok_and(|descriptor| descriptor < for_connections())
 }

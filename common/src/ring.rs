@@ -1,8 +1,8 @@
 //! Assigns slots to groups by consistent hashing with bounded load.
 //!
-//! The ring only *proposes* an assignment. The table in the cluster map is the assignment in force, so routers and
-//! nodes never have to agree on the ring. A slot goes to the group that the ring returns, unless that group is full: no
-//! group takes more than `ceil(1.1 x slots / groups)` slots. In that case the slot is hashed again until the ring
+//! The ring only *proposes* an assignment. The slot table in the cluster map is authoritative, so routers and nodes
+//! never have to agree on the ring. A slot goes to the group that the ring returns, unless that group is full. No group
+//! takes more than `ceil(1.1 x slots / groups)` slots. If the group is full, the slot is hashed again until the ring
 //! returns a group with room (after Mirrokni, Thorup and Zadimoghaddam, *Consistent Hashing with Bounded Loads*).
 //!
 //! All hashes come from [`StableHasher`]. Its results do not depend on process, platform or compiler version.
@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 
 const VNODES: usize = 256;
-/// Separates the hashes of slots from those of groups with the same number.
+/// Domain separator that keeps the hash of a slot distinct from the hash of the group with the same number.
 const SLOT_DOMAIN: u64 = 0x51_07_00_00_00_00_00_00;
-/// After this many full groups in a row, a slot goes to the least loaded group.
+/// Maximum number of ring lookups per slot. If all of them return full groups, the slot goes to the least loaded group.
 const ATTEMPTS: u64 = 64;
 
 /// Builds [`StableHasher`]s.
@@ -39,7 +39,7 @@ impl Hasher for StableHasher {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..chunk.len()].copy_from_slice(chunk);
-            // The length distinguishes [1] from [1, 0].
+            // Mixing in the chunk length makes `[1]` and `[1, 0]` hash differently.
             self.absorb(u64::from_le_bytes(word) ^ ((chunk.len() as u64) << 59));
         }
     }
@@ -115,9 +115,9 @@ fn least_loaded(load: &[usize]) -> usize {
     (0..load.len()).min_by_key(|at| load[*at]).unwrap_or(0)
 }
 
-/// Returns the table after the group `new` has joined. The new group takes over its fair share of the slots, and no
+/// Returns the slot table after adding the group `new`. The new group takes over its fair share of the slots, and no
 /// other slot moves. Each moved slot comes from the group that has the most slots at that moment. If no group exceeded
-/// its bound before, none does afterwards.
+/// its load bound before, none does afterwards.
 #[must_use]
 pub fn add_group(current: &[GroupId], new: GroupId) -> Vec<GroupId> {
     let mut table = current.to_vec();

@@ -6,14 +6,14 @@ use std::path::Path;
 /// Logs a warning if every user of the machine can read a secret file. `setting` is the configuration key that names
 /// the file.
 ///
-/// The check follows symbolic links, because mounted secrets are links. Read access for the group causes no warning,
-/// because pods read secrets that way.
+/// The check follows symbolic links, because mounted secrets are links. A group-readable file causes no warning,
+/// because Kubernetes pods read secrets through group permissions.
 pub fn warn_if_open(setting: &str, path: &Path) {
     if is_open(path) {
         tracing::warn!(
             setting,
             file = %path.display(),
-            "every user of this machine can read this secret; set the file mode to 0600 (0440 with a group), and \
+            "this secret file is world-readable; set its mode to 0600 (0440 for group access), and \
              replace the secret if it may have been read"
         );
     }

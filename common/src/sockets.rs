@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 const BACKLOG: u32 = 1024;
 
 /// Disables Nagle's algorithm on an accepted connection. The algorithm would increase latency by a factor of 100. The
-/// gRPC server does not do this itself for connections that it gets as a stream.
+/// gRPC server does not disable it when the caller supplies the stream of accepted connections.
 pub fn without_delay(accepted: &TcpStream) {
     if let Err(error) = accepted.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an accepted connection");
@@ -17,12 +17,11 @@ pub fn without_delay(accepted: &TcpStream) {
 /// A port that is bound but not listening yet. Connections are refused until a process listens.
 ///
 /// A service binds its port before it does anything else, so that a port in use is reported immediately. It listens
-/// only when it can respond. A client that connected earlier would wait for a response instead of trying another
-/// server.
+/// only once it can respond. Otherwise, an early client would wait for a response instead of trying another server.
 ///
-/// A reserved port can also be kept for another process that will listen there. If a port were merely found free, the
-/// system could assign it to an outgoing connection before that process starts. A bound socket that does not listen
-/// prevents this. It still allows listeners that set `SO_REUSEADDR`, as server listeners do.
+/// A port can also be reserved for another process that will listen on it. Without the reservation, the operating
+/// system could assign a free port to an outgoing connection before that process starts. A bound socket that does not
+/// listen prevents this. It still allows listeners that set `SO_REUSEADDR`, as server listeners do.
 #[derive(Debug)]
 pub struct ReservedPort(TcpSocket);
 

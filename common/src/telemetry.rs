@@ -27,7 +27,7 @@ const EXPORT_DEADLINE: Duration = Duration::from_secs(3);
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of spans that wait to be sent.
 const QUEUE: usize = 8192;
-/// Default share of the traces that start in this process and are recorded.
+/// Default sampling ratio for traces that start in this process.
 const RATIO: f64 = 0.01;
 
 /// The format of log lines.
@@ -51,8 +51,8 @@ pub struct TelemetryConfig {
     pub format: LogFormat,
     /// The OTLP endpoint for traces (gRPC), for example `http://127.0.0.1:4317`. If unset, no traces are sent.
     pub otlp_endpoint: Option<String>,
-    /// The share of the traces starting in this process that are recorded, from 0 to 1. If a request already belongs to
-    /// a trace, its sender has made that decision.
+    /// The sampling ratio for traces that start in this process, from 0 to 1. A request that already belongs to a trace
+    /// keeps its sender's sampling decision.
     pub trace_ratio: f64,
     /// The name of this process in traces (`service.instance.id`). The default is the node's name on a shard-node, and
     /// a random name elsewhere.
@@ -106,7 +106,8 @@ pub struct TelemetryGuard {
 }
 
 impl TelemetryGuard {
-    /// Sends the remaining traces, within 3 s. Does not block the runtime, because the exporter needs it.
+    /// Sends the remaining traces, within 3 s. Does not block the Tokio runtime, because the exporter needs the runtime
+    /// to send them.
     pub async fn shutdown(mut self) {
         if let Some(exporter) = self.exporter.take() {
             let sent = tokio::task::spawn_blocking(move || exporter.shutdown_with_timeout(EXPORT_DEADLINE)).await;
@@ -120,7 +121,7 @@ impl TelemetryGuard {
 impl Drop for TelemetryGuard {
     fn drop(&mut self) {
         if let Some(exporter) = &self.exporter {
-            // An error cannot be reported any more.
+            // `drop` has no way to report an error.
             let _ = exporter.shutdown_with_timeout(Duration::from_millis(200));
         }
     }
@@ -265,7 +266,7 @@ mod tests {
         refused(|c| c.trace_ratio = f64::NAN, "telemetry.trace_ratio");
     }
 
-    /// Only this test may call `init`, because that works once per process.
+    /// Only this test may call `init`, because `init` succeeds only once per process.
     #[tokio::test]
     async fn a_missing_collector_does_not_block_the_service() {
         let config = TelemetryConfig {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Finds the group of a key that takes part in a transaction.
 ///
 /// # Errors
-/// The keyspace is unknown or has always been `async`, or the key breaks a limit.
+/// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
 pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<Participant, RequestError> {
     let Some(keyspace) = map.keyspace_by_name(&key.keyspace) else {
         return Err(RequestError::UnknownKeyspace {
@@ -44,7 +44,7 @@ impl SplitRead {
     /// Splits a read by group.
     ///
     /// # Errors
-    /// A key cannot take part in a transaction, or the read breaks a limit.
+    /// A key cannot take part in a transaction, or the read exceeds a limit.
     pub(crate) fn new(map: &ClusterMap, read: TransactionRead) -> Result<Self, RequestError> {
         let count = read.keys.len();
         if !(1..=MAX_TRANSACTION_KEYS).contains(&count) {
@@ -105,7 +105,7 @@ impl SplitRead {
     }
 }
 
-/// The keys of a commit, to build its response.
+/// The keys of a commit request, kept to build its response.
 #[derive(Debug)]
 pub(crate) struct Contents {
     map: Arc<ClusterMap>,

@@ -25,15 +25,15 @@ use tokio_util::task::AbortOnDropHandle;
 /// Capacity of the event loop's queue, in events.
 const INBOX: usize = 1024;
 
-/// Maximum number of calls to groups in flight, for each transaction that [`Bounds::transactions_max`] allows.
-/// Most transactions have few groups.
-/// Calls beyond this limit fail as overloaded, and the core repeats them after a pause.
+/// Average number of calls to groups allowed per transaction. The limit on calls in flight is this value times
+/// [`Bounds::transactions_max`]. Most transactions have few groups. Calls beyond the limit fail as overloaded, and the
+/// core retries them after a pause.
 const CALLS_PER_TRANSACTION: usize = 8;
 
-/// Time limit for searching all groups for a transaction before an operator's abort is recorded.
+/// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
 const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
 
-/// Maximum number of in-doubt lists in progress. Each list asks all groups.
+/// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
 const LISTS: usize = 4;
 
 /// Limits on a coordinator's load.
@@ -41,7 +41,8 @@ const LISTS: usize = 4;
 pub struct Bounds {
     /// Maximum number of requests and of transactions in flight. Further requests fail as overloaded.
     pub transactions_max: usize,
-    /// Bytes of keys and values in requests in flight. Once they reach this limit, further requests fail as overloaded.
+    /// Limit on the total bytes of keys and values in requests in flight. At this limit, further requests fail as
+    /// overloaded.
     pub bytes_max: usize,
 }
 
@@ -86,8 +87,8 @@ impl Drop for CancelGuard<'_> {
 }
 
 impl Coordinator {
-    /// Starts a coordinator on the current Tokio runtime.
-    /// The coordinator reads the owners of keys from `table`, which the caller must keep up to date.
+    /// Starts a coordinator on the current Tokio runtime. The coordinator looks up each key's group in `table`, which
+    /// the caller must keep up to date.
     #[must_use]
     pub fn start(
         groups: Arc<dyn GroupClient>,
@@ -161,7 +162,8 @@ impl Coordinator {
     /// the same id.
     ///
     /// # Errors
-    /// Nothing was applied, except after [`RequestError::Unknown`]: then the outcome is unknown.
+    /// The transaction was not applied, unless the error is [`RequestError::Unknown`], which leaves the outcome
+    /// unknown.
     pub async fn commit(&self, request: CommitRequest, until: Instant) -> Result<Committed, RequestError> {
         self.commit_traced(request, until, None).await
     }
@@ -211,9 +213,8 @@ impl Coordinator {
         }
     }
 
-    /// Looks up the outcome of a transaction.
-    /// `verified` states that the first written key comes from the commit itself, so that its group is certainly the
-    /// home group.
+    /// Looks up the outcome of a transaction. `verified` means that `first_written` was taken from the commit request
+    /// itself, so its group is certainly the home group.
     ///
     /// # Errors
     /// The outcome could not be determined.
@@ -253,11 +254,11 @@ impl Coordinator {
         }
     }
 
-    /// Aborts a transaction unless it is decided. `named` is the home group that the client assumes.
-    /// Only the home group may record the abort, because a record elsewhere does not stop a commit. This function
-    /// therefore asks all groups for the home group first. If no group has seen the transaction, the answer is
-    /// `NotSeen`, because a commit can still arrive. Groups reject the transaction 30 s after it began and answer
-    /// `Expired` from then on.
+    /// Aborts a transaction unless it is decided. `named` is the home group that the client assumes. Only the home
+    /// group may record the abort, because a record elsewhere does not stop a commit. This function therefore first
+    /// queries all groups to find the home group. If no group has seen the transaction, the answer is `NotSeen`,
+    /// because a commit can still arrive. Groups reject the transaction 30 s after it began and answer `Expired` from
+    /// then on.
     async fn settle(
         &self,
         id: TransactionId,
@@ -273,7 +274,8 @@ impl Coordinator {
         // The client's write access might cover only the keyspace of the key that it named.
         if home.keyspace != named.keyspace {
             let reason = format!(
-                "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; give the first key that it writes"
+                "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; specify the \
+                 first key that the transaction writes"
             );
             return Err(RequestError::Invalid { reason });
         }
@@ -338,14 +340,15 @@ impl Coordinator {
         }
     }
 
-    /// Rejects an id that begins more than 30 s in the future, before any group is asked. Groups would keep records of
-    /// such an id until that time. The check uses the groups' replicated time.
+    /// Rejects an id whose start time is more than 30 s in the future, before any group is asked. Groups would
+    /// otherwise keep its records until that future time. The check uses the groups' replicated time.
     fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
         let max_age = u64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap_or(u64::MAX);
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
             return Err(RequestError::Invalid {
                 reason: format!(
-                    "`begun_at_ms` of {id} is more than {} s ahead of the cluster; nothing was applied; use the issue time from `OpenSession` plus the time passed since",
+                    "`begun_at_ms` of {id} is more than {} s ahead of the cluster's clock; nothing was applied; \
+                     use the issue time from `OpenSession` plus the elapsed time",
                     MAX_TRANSACTION_AGE.as_secs()
                 ),
             });
@@ -436,7 +439,7 @@ fn size(request: &CommitRequest) -> usize {
     reads.chain(conditions).chain(writes).sum()
 }
 
-/// Adds the transaction's id to an unknown outcome, with the command that looks it up.
+/// Adds the transaction id and the CLI command for looking it up to the message of an unknown outcome.
 fn named(id: TransactionId, error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { reason } => RequestError::Unknown {
@@ -447,7 +450,10 @@ fn named(id: TransactionId, error: RequestError) -> RequestError {
 }
 
 fn unfit(reply: &Reply) -> RequestError {
-    tracing::error!(?reply, "unexpected response type from the core");
+    tracing::error!(
+        ?reply,
+        "unexpected response type from the two-phase commit state machine"
+    );
     RequestError::Unknown {
         reason: "internal error: unexpected response type from the coordinator".into(),
     }

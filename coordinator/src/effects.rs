@@ -28,8 +28,8 @@ pub(crate) struct Effects {
     ends: mpsc::UnboundedSender<Event>,
     ended: mpsc::UnboundedReceiver<Event>,
     calls_in_flight: usize,
-    /// Maximum number of calls in flight.
-    /// The core can stop waiting for a silent group earlier, but the call counts until its deadline.
+    /// Maximum number of calls in flight. A call to an unresponsive group counts until its deadline, even if the core
+    /// stops waiting for it earlier.
     calls_max: usize,
     waiters: HashMap<RequestId, WaitingClient, RandomState>,
     traces: Traces,
@@ -122,7 +122,7 @@ impl Effects {
         }
     }
 
-    /// Calls a group in the background. Exactly one response event follows, at about the deadline at the latest.
+    /// Calls a group in the background. Exactly one response event follows, no later than roughly the deadline.
     fn call(
         &mut self,
         now: Mono,
@@ -164,7 +164,7 @@ impl Effects {
             } => tracing::info!(%id, ?how, "commit request failed or was cancelled"),
             Observation::Ended { id, how, took, .. } => tracing::debug!(%id, ?how, ?took, "transaction ended"),
             Observation::TransactionAbandoned { id, unresolved } => {
-                tracing::warn!(%id, unresolved, "abandoned a transaction: its groups do not respond and must resolve it");
+                tracing::warn!(%id, unresolved, "abandoned a transaction because participants are not responding; they must resolve it themselves");
             }
             Observation::Passed { .. } | Observation::ReadRestarted { .. } => {}
         }
@@ -177,7 +177,7 @@ mod tests {
     use fulcrum_common::metrics::Metrics as Registry;
     use std::time::Duration;
 
-    /// Groups that never respond.
+    /// A fake group client that never responds.
     struct Silent;
 
     #[async_trait::async_trait]

@@ -5,7 +5,7 @@ use fulcrum_two_phase::{CallId, Input, Plan, PlannedRead, Reply, RequestId};
 use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, TraceContext, TransactionId};
 use tokio::sync::oneshot;
 
-/// Everything that can happen to a coordinator.
+/// An input of the coordinator's event loop.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// Time has passed.
@@ -53,9 +53,9 @@ pub(crate) enum Wanted {
 }
 
 impl Wanted {
-    /// Returns whether the request is cancelled when its client stops waiting. A commit with writes or conditions
-    /// continues. Its client may have lost only the connection, and then repeats the commit. That retry would fail if
-    /// the coordinator had aborted the attempt.
+    /// Returns whether the request is cancelled when its client stops waiting. A commit with writes or conditions is
+    /// not cancelled, because its client may only have lost the connection and will retry. That retry would fail if the
+    /// coordinator had aborted the attempt.
     pub(crate) fn ends_with_its_client(&self) -> bool {
         match self {
             Wanted::Commit(plan) => plan.is_read_only(),

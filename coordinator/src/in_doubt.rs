@@ -26,7 +26,7 @@ impl Coordinator {
     /// The list names the groups that did not answer.
     ///
     /// # Errors
-    /// The keyspace is unknown or `async`, or too many lists are in progress.
+    /// The keyspace is unknown or `async`, or too many list requests are in progress.
     pub async fn list(&self, request: ListInDoubt, caller: &Caller, until: Instant) -> Result<InDoubt, RequestError> {
         let groups = self.asked_groups(request.keyspace.as_deref(), caller)?;
         let _one_of_few = self.lists().try_acquire().map_err(|_| RequestError::Overloaded)?;
@@ -84,7 +84,8 @@ pub(crate) async fn pending_in(
     to: Participant,
     timeout: Duration,
 ) -> (GroupId, Option<Vec<TransactionInfo>>) {
-    // Request all entries. With a limit, unresolved transactions could displace those in doubt.
+    // Request as many transactions as the group returns. The group caps the list at `MAX_TRANSACTION_KEYS` and puts
+    // transactions in doubt first.
     let operation = Operation::Transaction(TransactionOperation::List { limit: u32::MAX });
     let asked = client.ask(to, operation, timeout);
     let found = match tokio::time::timeout(timeout, asked).await {

@@ -7,7 +7,7 @@
 //! **Request path.** `service` decodes a call and computes its deadline. `pipeline` does so for many calls on one
 //! stream. [`plan()`] splits a client's [`CommitRequest`] by group into a [`Plan`](fulcrum_two_phase::Plan) and
 //! enforces the limits. The pure core in `two_phase/` executes the plan. `event_loop` feeds events to the core.
-//! `effects` sends the core's calls to the groups, which [`GroupClient`](fulcrum_common::routing::GroupClient) locates.
+//! `effects` sends the core's calls to the groups through a [`GroupClient`](fulcrum_common::routing::GroupClient).
 //! `contents` builds the response. `in_doubt` lists unfinished transactions: it asks all groups directly, without the
 //! core.
 //!
@@ -15,9 +15,9 @@
 //! lists the commands, the states and every crash point.
 //!
 //! **A coordinator has no durable state.** The groups' logs hold everything that must survive a crash, and a restarted
-//! coordinator starts empty. If a coordinator falls silent, its participants ask the home group to record an abort. If
-//! a commit stays unresolved, the home group notifies the participants. A client can repeat a request with the same
-//! transaction id at any coordinator. The repeat returns the outcome or completes the transaction.
+//! coordinator starts empty. If a coordinator stops sending heartbeats, its participants ask the home group to record
+//! an abort. If a commit stays unresolved, the home group notifies the participants. A client can retry a request with
+//! the same transaction id at any coordinator. The retry returns the outcome or completes the transaction.
 
 mod config;
 mod contents;

@@ -1,4 +1,4 @@
-//! Ends transactions after their home group was removed together with its decisions, on an operator's command.
+//! Lets an operator resolve transactions whose home group was removed, together with its recorded decisions.
 //!
 //! Only `fulcrum keyspace drop --force` leaves such transactions. No group can tell for certain how they ended, so the
 //! operator decides. The command is rejected if a participant knows the opposite outcome.

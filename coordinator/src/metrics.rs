@@ -71,7 +71,7 @@ impl Metrics {
             rounds: registry
                 .histogram(
                     "fulcrum_coordinator_commit_rounds",
-                    "Replication rounds before the response to a committed transaction.",
+                    "Replication rounds that a committed transaction needed before the coordinator responded.",
                     no_labels,
                     ROUND_BUCKETS,
                 )?
@@ -94,7 +94,8 @@ impl Metrics {
             abandoned: registry
                 .counter(
                     "fulcrum_coordinator_transactions_abandoned_total",
-                    "Transactions that the coordinator left to their groups, because a group did not respond.",
+                    "Transactions that the coordinator abandoned because a group did not respond. The \
+                     participants resolve them.",
                     no_labels,
                 )?
                 .with_label_values(no_labels),
@@ -121,7 +122,7 @@ impl Metrics {
         })
     }
 
-    /// Counts an observation of the core.
+    /// Records an observation from the core in the metrics.
     pub(crate) fn observe(&self, observation: &Observation) {
         match observation {
             Observation::Passed { phase, took } => {

@@ -1,8 +1,9 @@
 //! Serves many calls on one stream, in one task. Responses that are ready together share a message.
 //!
-//! The task reads the stream only while fewer than 4,096 calls are in flight and the client reads its responses. If the
-//! client disconnects, its reads end and its commits continue, as with single calls. If the service stops, the task
-//! reads no further, answers the calls in flight and ends the stream. The client then continues at another server.
+//! The task reads the stream only while fewer than 4,096 calls are in flight and the client consumes its responses. If
+//! the client disconnects, its transaction reads are cancelled and its commits continue, as with unary calls. If the
+//! service stops, the task stops reading the stream, answers the calls in flight and ends the stream. The client then
+//! continues at another server.
 
 use crate::service::{TransactionsService, begin};
 use fulcrum_common::auth::Caller;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-/// Calls in flight on one stream above which the stream is not read.
+/// Maximum number of calls in flight on one stream. At this limit, the task stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
 
 /// Serves one stream until it ends.

@@ -1,4 +1,4 @@
-//! Converts a client's request to a plan by group. No other module applies the cluster map to a transaction.
+//! Splits a client's request by group into a plan. No other module applies the cluster map to a transaction.
 
 use bytes::Bytes;
 use fulcrum_common::key::{validate_key, validate_value};

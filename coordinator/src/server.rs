@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
-/// Time for calls in flight to end after a stop. The groups then finish the remaining transactions.
+/// Time allowed for calls in flight to finish during shutdown. The groups then finish the remaining transactions.
 const DRAIN: Duration = Duration::from_secs(5);
 const SERVICES: &[&str] = &[TransactionsServer::<TransactionsService>::NAME];
 
@@ -116,14 +116,13 @@ impl RunningCoordinator {
     /// Waits until the coordinator has ended.
     ///
     /// # Errors
-    /// The failure that ended it. Restart the coordinator then.
+    /// The failure that stopped the coordinator. The caller should restart the coordinator.
     pub async fn ended(&self) -> Result<(), String> {
         self.thread.ended().await
     }
 
-    /// Stops the coordinator and waits for its thread to end.
-    /// The coordinator reports itself as not ready and accepts no more requests. It answers those in flight for up to
-    /// 5 s.
+    /// Stops the coordinator and waits for its thread to end. The coordinator reports itself as not ready and accepts
+    /// no more requests. It keeps serving the requests in flight for up to 5 s.
     pub fn shutdown(mut self) {
         self.stop();
     }

@@ -57,7 +57,7 @@ impl TransactionsService {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Returns the time by which the response must leave, from the client's timeout or the default deadline.
+    /// Returns the deadline for sending the response, derived from the client's timeout or the default deadline.
     pub(crate) fn until(&self, asked: Option<Duration>) -> Instant {
         let time = asked.map_or(self.default_deadline, timeout::in_time);
         Instant::now() + time.min(timeout::LONGEST_DEADLINE)

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// Groups that accept every operation once `open` is true.
+/// Fake groups that accept every operation once `open` is true.
 struct Agreeing {
     asked: Mutex<Vec<(Participant, &'static str)>>,
     open: watch::Sender<bool>,
@@ -71,7 +71,7 @@ fn receipt(group: GroupId, index: u64) -> Receipt {
     }
 }
 
-/// The version of everything that a group prepares.
+/// The version that a fake group assigns to every write that it prepares.
 fn version(group: GroupId) -> Version {
     Version(100 + group.0)
 }
@@ -326,7 +326,7 @@ async fn a_commit_above_the_memory_limit_is_rejected() {
     assert!(coordinator.commit(write_of(&["other"]), until()).await.is_ok());
 }
 
-/// After the client's response, the coordinator keeps the transaction until all participants have resolved it. The
+/// After it responds to the client, the coordinator keeps the transaction until all participants have resolved it. The
 /// transaction's share of the memory budget is released by then, so its values must be freed, too.
 #[tokio::test]
 async fn values_are_freed_once_no_call_needs_them() {
@@ -556,7 +556,8 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
     assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 1));
 }
 
-/// Each list asks all groups, and the limit on transactions does not cover lists.
+/// Each request to list transactions queries all groups. The limit on transactions in flight does not cover these
+/// requests.
 #[tokio::test]
 async fn concurrent_lists_are_limited() {
     let groups = Agreeing::new(false);

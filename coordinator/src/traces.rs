@@ -1,8 +1,8 @@
 //! Traces of transactions: one span for each client request, with a child span for each call to a group.
 //!
 //! The core does not know about traces. A call for a read or a lookup carries the id of its request. Every other call
-//! names its transaction, and the transaction's id identifies the span. This also works for calls after the client's
-//! response, such as resolves.
+//! names its transaction, and the transaction's id identifies the span. This also works for calls made after the
+//! response to the client, such as resolves.
 
 use crate::event::Wanted;
 use foldhash::fast::RandomState;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Maximum number of traced transactions. Further transactions run without a trace.
 const FOLLOWED: usize = 1024;
-/// How long calls of a transaction are still traced after the client's response.
+/// How long the calls of a transaction are still traced after the response to the client.
 const AFTERWARDS: Duration = Duration::from_secs(5);
 
 struct Followed {
@@ -109,7 +109,7 @@ impl Traces {
         }
     }
 
-    /// Drops transactions 5 s after their clients received the response.
+    /// Drops the trace state of a transaction 5 s after its client received the response.
     pub(crate) fn expire(&mut self, now: Mono) {
         if !self.transactions.is_empty() {
             let recent = |ended: Mono| now.since(ended) < AFTERWARDS;

@@ -37,12 +37,13 @@ use tonic::{Request, Response, Status};
 
 /// Time limit for one node to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Part of a drop's deadline that is reserved for the response, so that the client learns why the drop is incomplete.
+/// Time before the deadline of a keyspace drop that is reserved for the response, so that the client learns why the
+/// drop is incomplete.
 const REPLY_MARGIN: Duration = Duration::from_millis(300);
 
-/// Approximate limit for the cluster maps that one client receives, in bytes per second. A map of 10,000 groups takes 3
-/// MiB, and the failure of one node changes thousands of primaries. Changes that follow too quickly are therefore sent
-/// together.
+/// Approximate rate limit for streaming cluster maps to one client, in bytes per second. A map of 10,000 groups takes 3
+/// MiB, and the failure of one node changes thousands of primaries. Changes in quick succession are therefore sent as
+/// one map.
 const MAP_BYTES_A_SECOND: usize = 10 * 1024 * 1024;
 
 #[derive(Clone)]
@@ -80,8 +81,8 @@ pub(crate) fn store_error(error: StoreError) -> Status {
 
 fn not_removed(name: &str, why: &DropError) -> Status {
     let reason = format!(
-        "keyspace '{name}' is hidden from clients, but its data is not removed yet: {why}; the routers continue the \
-         drop; to remove the data now, run `fulcrum keyspace drop {name} --yes --force`"
+        "keyspace '{name}' is hidden from clients, but its data is not removed yet: {why}; the routers keep \
+         retrying; to remove the data now, run `fulcrum keyspace drop {name} --yes --force`"
     );
     status::error_to_status(&RequestError::Unfinished { reason })
 }
@@ -159,7 +160,7 @@ impl AdminService {
     }
 }
 
-/// Operations on groups that change the primary.
+/// Operations that change a group's primary.
 impl AdminService {
     /// Checks whether the caller may perform the operation on a group. The error does not reveal the group's keyspace,
     /// nor whether the group exists.
@@ -208,8 +209,8 @@ impl AdminService {
         }))
     }
 
-    /// Returns the nodes that hold a replica of the group, in sync or not, but have no lease and do not answer. In
-    /// `raft` and `paxos`, a node can lead the group without a lease.
+    /// Returns the nodes that hold a replica of the group, in sync or not, but have no node lease and do not answer. In
+    /// `raft` and `paxos`, a node can lead the group without a node lease.
     async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
         let configuration = self.store.configuration(group).await.map_err(store_error)?;
         let live = self.store.live_nodes().await.map_err(store_error)?;
@@ -272,7 +273,7 @@ impl v1::admin_server::Admin for AdminService {
             self.wait_for_map(created.version(), until).await;
             let keyspace = created
                 .keyspace(id)
-                .ok_or_else(|| invalid("the keyspace was created, but another client has dropped it since"))?;
+                .ok_or_else(|| invalid("the keyspace was created, but another client has since dropped it"))?;
             Ok(Response::new(map::keyspace_to_wire(keyspace, created.groups_of(id))))
         };
         self.audit

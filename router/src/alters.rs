@@ -6,10 +6,11 @@ use fulcrum_common::routing::RoutingTable;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause before each step. It also gives other routers time to stop using a default level that the next mode lacks.
+/// Pause before each step. If the new mode does not support the old default consistency level, the pause gives other
+/// routers time to stop using that level.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
 
-/// Takes the next step of each change in progress, forever.
+/// Runs forever, and advances each keyspace change in progress by one step per iteration.
 pub(crate) async fn follow(table: Arc<RoutingTable>, store: ClusterStore) {
     loop {
         let map = table.view().map.clone();
@@ -19,7 +20,7 @@ pub(crate) async fn follow(table: Arc<RoutingTable>, store: ClusterStore) {
                 && !keyspace.dropping
                 && let Err(error) = store.continue_alter(&map, keyspace.id).await
             {
-                tracing::debug!(keyspace = keyspace.name, %error, "cannot continue the change of a keyspace; retrying");
+                tracing::debug!(keyspace = keyspace.name, %error, "cannot advance a pending keyspace change; retrying");
             }
         }
     }

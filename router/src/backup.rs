@@ -1,4 +1,4 @@
-//! The `Backup` service: makes consistent cuts through all groups and reads the groups' state at the cut.
+//! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
 //! The pure core in `fulcrum_two_phase::cut` decides the steps of a cut, and this module sends them to the groups.
 //! Routers keep no state of a cut: the client sends the cut with every call, so any router can continue. If the client
@@ -115,8 +115,8 @@ fn all_of(cut: &Cut, step: CutStep) -> Asks {
     cut.points.keys().map(ask).collect()
 }
 
-/// Converts the reason why a cut failed. If a group has too many cuts, its error tells the client what to do. All other
-/// failures can be retried.
+/// Converts the reason for a failed cut to a gRPC status. `TooManyBackups` passes through, because it tells the client
+/// what to do. All other failures become retryable errors.
 fn why_not(why: NotCut) -> Status {
     match why {
         NotCut::Rejected {
@@ -133,13 +133,13 @@ fn not_cut(reason: &str) -> Status {
     })
 }
 
-/// Returns the groups of these keyspaces. The backup saves them, so all of them must take part in the cut.
+/// Returns the groups of these keyspaces. The backup contains their data, so all of them must take part in the cut.
 fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
     let found = keyspaces.iter().filter_map(|name| map.keyspace_by_name(name));
     found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
-/// Returns the groups of other keyspaces that can be the home group of a transaction in the `saved` groups. Only its
+/// Returns the groups of other keyspaces that can be the home group of a transaction in the `saved` groups. Only the
 /// home group knows whether such a transaction is committed.
 fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
     let transactional: BTreeSet<Participant> = map.transactional_groups().collect();
@@ -247,9 +247,9 @@ impl CutReader {
             let map = &self.table.view().map;
             let (saved, home) = (name_of(map, self.at), name_of(map, *home));
             let reason = format!(
-                "the outcome of transaction {id} in {saved} is unknown: its home {home} had no primary when the backup \
-                 began, or its keyspace is being dropped; no backup was made; see `fulcrum status` and \
-                 `fulcrum keyspace list`"
+                "the outcome of transaction {id} in {saved} is unknown: its home group, {home}, had no primary \
+                 when the backup began or is in a keyspace being dropped; no backup was made; see `fulcrum \
+                 status` and `fulcrum keyspace list`"
             );
             return RequestError::Unreachable { reason };
         }
@@ -278,7 +278,7 @@ fn cut_of(wire: Option<v1::Cut>) -> Result<Cut, Status> {
 
 fn astray() -> RequestError {
     RequestError::Unknown {
-        reason: "the shard-node responded to another step of the backup".into(),
+        reason: "unexpected response type from the shard-node for this backup step".into(),
     }
 }
 
@@ -364,7 +364,7 @@ impl BackupService {
         };
         let through = self.participants(&map, id, &saved).await?;
         let (sender, made) = oneshot::channel();
-        // Run to completion even if the client disconnects, so that groups are not paused longer than necessary.
+        // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
         tokio::spawn(self.clone().make(id, named, saved, through, sender));
         let gone = |_| {
             Status::internal(
@@ -383,11 +383,11 @@ impl BackupService {
         }))
     }
 
-    /// Returns the groups that take part in a cut: all `saved` ones, and the possible homes of their transactions that
-    /// have a primary.
+    /// Returns the groups that take part in a cut: all `saved` groups, and each possible home group of their
+    /// transactions if that group has a primary.
     ///
     /// A home group without a primary commits nothing, so it is left out. The backup then fails only if a saved group
-    /// has an unresolved transaction of that home group. This function queries the groups before any group is paused,
+    /// has an unresolved transaction with that home group. This function queries the groups before any group is paused,
     /// so no transaction has to wait for an unresponsive group.
     async fn participants(
         &self,
@@ -416,7 +416,10 @@ impl BackupService {
                     return Err(to_status(RequestError::Unreachable { reason }));
                 }
                 Err(error) => {
-                    tracing::warn!(cut = %id, group = %at.group, %error, "a group of another keyspace does not respond; the backup continues without it");
+                    tracing::warn!(
+                        cut = %id, group = %at.group, %error,
+                        "a group outside the backed-up keyspaces is not responding; the backup continues without it"
+                    );
                 }
             }
         }
@@ -453,14 +456,16 @@ impl BackupService {
         send_all(&self.groups, all_of(cut, CutStep::End { id: cut.id }));
     }
 
-    /// Checks that the keyspaces to save are still the same. A keyspace that was created meanwhile can share
-    /// transactions with the others.
+    /// Checks that the set of keyspaces to back up did not change during the cut. A keyspace that was created meanwhile
+    /// can share transactions with the saved keyspaces.
     async fn is_whole(&self, named: &[String], saved: &BTreeSet<Participant>) -> Result<(), Status> {
         let map = self.newest_map().await?;
         if groups_of(&map, &wanted(&map, named)?) == *saved {
             return Ok(());
         }
-        Err(not_cut("keyspaces were created or dropped while the backup began"))
+        Err(not_cut(
+            "keyspaces were created or dropped while the backup was starting",
+        ))
     }
 
     fn pages(

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Returns the positions in the batch by the group that owns the key.
+/// Maps each group to the positions of its keys in the batch.
 fn by_group<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = &'a [u8]>) -> BTreeMap<GroupId, Vec<usize>> {
     let mut groups: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for (position, key) in keys.enumerate() {

@@ -4,11 +4,11 @@
 //! epoch acknowledged nothing, an earlier primary must report instead. [`LossReports`] identifies that primary from the
 //! notes of all nodes.
 //!
-//! - A record by the primary of an epoch is complete. It goes into the last certificate that needs the report of that
-//!   epoch. The histories that began with earlier certificates did not survive.
-//! - A record by any other replica covers only that replica's log, so it may be incomplete. It goes into the
-//!   certificate of the next epoch, if the extent of that certificate is still unknown. The same applies to a complete
-//!   record that no certificate needs.
+//! - A loss record from the primary of an epoch is complete. It goes into the last certificate that needs that
+//!   primary's report, because later failovers replaced the log histories of the earlier certificates.
+//! - A loss record from any other replica covers only that replica's log, so it may be incomplete. It goes into the
+//!   next epoch's certificate, if the extent of that certificate's loss is still unknown. The same applies to a
+//!   complete record that no certificate needs.
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
@@ -27,7 +27,7 @@ pub(crate) struct ReportAssembler {
 #[derive(Default)]
 struct GroupReport {
     reports: LossReports,
-    /// The opened certificates, by the epoch that began.
+    /// The opened certificates, keyed by the new epoch.
     opened: BTreeMap<Epoch, Certificate>,
     records: Vec<Certificate>,
 }
@@ -62,8 +62,8 @@ fn member(wire: GroupMember) -> Member {
 }
 
 impl GroupReport {
-    /// Adds a note about an epoch. Ignores unknown notes: an extent may then stay unknown, but never falsely counts as
-    /// known.
+    /// Adds a note about an epoch. Ignores unknown kinds of notes. The extent of a loss may then stay unknown, but is
+    /// never falsely reported as known.
     fn note(&mut self, wire: EpochNote) {
         let epoch = Epoch(wire.epoch);
         match wire.note {
@@ -83,9 +83,9 @@ impl GroupReport {
             certificate.extent_known = self.reports.extent_known(*new);
             certificate.common = certificate.promotion.filter(|_| certificate.extent_known);
         }
-        // A later record replaces an earlier one of the same epoch, because it was compared with a history that
-        // survived longer. For the same new epoch, the record with the larger loss wins: after a crash, a node may
-        // report again and find less.
+        // If several records describe the same old epoch, the one with the latest new epoch wins, because its loss was
+        // measured against a more recent log history. For the same new epoch, the record with the larger loss wins:
+        // after a crash, a node may report again and find a smaller loss.
         self.records
             .sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
         let mut alone = Vec::new();
@@ -114,7 +114,7 @@ impl GroupReport {
         Some(*new)
     }
 
-    /// Returns the certificate of the next epoch that opened one, if its extent is unknown.
+    /// Returns the epoch of the first certificate opened after `epoch`, if the extent of its loss is unknown.
     fn first_open_after(&self, epoch: Epoch) -> Option<Epoch> {
         let (new, certificate) = self.opened.range(epoch.next()..).next()?;
         (!certificate.extent_known).then_some(*new)
@@ -144,7 +144,7 @@ mod tests {
     use fulcrum_common::wire::internal::epoch_note::EpochNeverLed;
     use fulcrum_common::wire::v1::LogPosition;
 
-    /// A record of lost entries of an epoch, as seen by the node `seen_on`.
+    /// A record of the lost entries of `old_epoch`.
     fn record(old_epoch: u64, new_epoch: u64, extent_known: bool, lost: u64) -> Certificate {
         Certificate {
             group: 1,
@@ -177,7 +177,7 @@ mod tests {
 
     fn whole(parts: &[Certificate], notes: &[EpochNote]) -> Vec<(u64, bool, u64)> {
         let mut all = ReportAssembler::default();
-        // Each report comes from its own node, because notes may arrive before or after the records.
+        // Add each report as a separate node's response, because notes may arrive before or after the records.
         for part in parts {
             all.add(CertificatesResponse {
                 parts: vec![part.clone()],

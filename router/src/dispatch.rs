@@ -68,7 +68,7 @@ pub(crate) struct RoutedRequest {
     pub(crate) in_doubt: bool,
 }
 
-/// Callback for the result of a request. It is called exactly once and gets the request back.
+/// Callback for the result of a request. It is called exactly once, with the original request and the result.
 pub(crate) trait RequestCallback: FnOnce(RoutedRequest, Result<Reply, RequestError>) + Send + 'static {}
 
 impl<D: FnOnce(RoutedRequest, Result<Reply, RequestError>) + Send + 'static> RequestCallback for D {}
@@ -141,8 +141,9 @@ impl RoutedRequest {
         self.requests() > 1 && result.as_ref().is_err_and(requires_split)
     }
 
-    /// Makes an illegal level retryable if the keyspace has changed its mode since the router chose the level. The next
-    /// attempt of the client then gets the new default level, or a final error if it names the level itself.
+    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the
+    /// level. The client's next attempt then gets the new default level, or a final error if the client specified the
+    /// level explicitly.
     fn explain(&self, error: RequestError) -> RequestError {
         match error {
             RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
@@ -209,7 +210,7 @@ impl Dispatch {
     }
 
     /// Sends a request until it is answered, fails with a final error, or its deadline passes. Calls `done` with the
-    /// result. A request needs no task and no timer of its own while it succeeds.
+    /// result. A request needs its own task and timer only if an attempt fails.
     pub(crate) fn submit(
         self: &Arc<Self>,
         view: &RoutingView,
@@ -294,7 +295,7 @@ impl Dispatch {
         let Operation::Write(requests) = operation else {
             return None;
         };
-        // Coalesced requests have their keys already.
+        // Coalesced writes already have idempotency keys.
         let [WriteRequest { idempotency, .. }] = &mut requests[..] else {
             return None;
         };
@@ -306,7 +307,7 @@ impl Dispatch {
         Some(key_guard)
     }
 
-    /// Counts the requests as in flight. Rejects them early if there are too many, because they would only wait.
+    /// Counts the requests as in flight. Above the in-flight limit, rejects them at once instead of letting them queue.
     fn admit(self: &Arc<Self>, requests: usize) -> Result<InFlightGuard, RequestError> {
         let requests = i64::try_from(requests).unwrap_or(i64::MAX);
         self.metrics.in_flight.add(requests);
@@ -320,7 +321,7 @@ impl Dispatch {
         Ok(admitted)
     }
 
-    /// Runs a request of the router itself until it completes. It is not counted as a client request.
+    /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.
     pub(crate) async fn run_uncounted(&self, request: &RoutedRequest, started: Instant) -> Result<Reply, RequestError> {
         let mut attempts = Attempts::new(request.group, request.kind, 0);
         let next = attempts.next(&self.table.view());
@@ -348,7 +349,7 @@ impl Dispatch {
             limiter.one_more(now)
         };
         if suppressed > 0 {
-            tracing::error!(suppressed, "suppressed earlier log lines about violated receipts");
+            tracing::error!(suppressed, "suppressed earlier log lines about invalid receipts");
         }
         if shown {
             let (replica, at) = violation.by.unzip();
@@ -371,7 +372,7 @@ impl Dispatch {
     }
 }
 
-/// Rejects a request that breaks a size limit. Every group would reject it, so it is not sent.
+/// Rejects a request that exceeds a size limit. Every group would reject it, so it is not sent.
 fn within_limits(operation: &Operation) -> Result<(), RequestError> {
     match operation {
         Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,

@@ -1,7 +1,8 @@
 //! Drops keyspaces without leaving locks in other keyspaces.
 //!
 //! The home group of a transaction holds the only record of its commit. A group may therefore be removed only after
-//! every participant has resolved what the group committed. [`KeyspaceDrops::finish`] takes three steps:
+//! every participant has resolved the transactions that the group committed. [`KeyspaceDrops::finish`] takes three
+//! steps:
 //!
 //! 1. The cluster map hides the keyspace from clients. From then on the drop survives a crash of this router: every
 //!    router runs [`KeyspaceDrops::follow`], which finishes such drops.
@@ -29,9 +30,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Mean interval between checks for unfinished drops of other routers, in milliseconds. The actual interval is random,
 /// 2 to 6 s, so that routers take turns.
 const FOLLOW_EVERY_MS: u64 = 4_000;
-/// Time limit for one such drop. The router then tries the next one.
+/// Time limit for finishing one drop that another router began. The router then tries the next unfinished drop.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of transactions that a group lists.
+/// Maximum number of pending transactions that a group returns for one `List` request.
 const LISTED_MAX: u32 = 1_024;
 
 /// Why a keyspace has not been removed yet.
@@ -120,7 +121,7 @@ impl KeyspaceDrops {
     }
 
     async fn close(&self, group: Participant) -> Result<(), DropError> {
-        // Use the same id for every attempt, so that a repetition finds the group already closed.
+        // Use the same cut id for every attempt, so that a retry finds the group already closed.
         let id = CutId(group.keyspace.0);
         let step = CutStep::Pause {
             id,
@@ -139,7 +140,7 @@ impl KeyspaceDrops {
         else {
             return Err(DropError::Unresolved(group.group));
         };
-        // A full list can hide unresolved commits, because transactions in doubt are listed first.
+        // A list that reaches `LISTED_MAX` may omit unresolved commits, because transactions in doubt are listed first.
         let is_full = pending.len() >= LISTED_MAX as usize;
         match is_full || pending.iter().any(|info| info.pending == Pending::Unresolved) {
             true => Err(DropError::Unresolved(group.group)),

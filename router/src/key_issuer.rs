@@ -1,8 +1,8 @@
 //! The router's own idempotency keys, for writes that arrive without one.
 //!
-//! Towards the groups, the router acts as a client: it has a client id and numbers its writes. Its low-water mark is
-//! the oldest number still in flight. The router takes a new client id long before the groups' retention of outcomes
-//! ends.
+//! The router acts as a client of the groups: it has a client id and gives its writes sequence numbers. Its low-water
+//! mark is the lowest sequence number still in flight. The router takes a new client id long before the groups'
+//! retention period for outcomes ends.
 
 use fulcrum_common::clock::Clock;
 use fulcrum_common::entropy::random_u64;
@@ -10,7 +10,7 @@ use fulcrum_types::{ClientId, IdempotencyKey, Sequence};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// How long a client id is used, in milliseconds. This is far below any retention of outcomes.
+/// How long a client id is used, in milliseconds. This is far shorter than any keyspace's `idempotency_retention`.
 const RENEW_AFTER_MS: u64 = 60_000;
 
 /// Issues idempotency keys.
@@ -37,7 +37,7 @@ impl SequenceAllocator {
     }
 }
 
-/// An idempotency key in use. Its number counts as in flight until this is dropped.
+/// An idempotency key in use. Its sequence number counts as in flight until this guard is dropped.
 pub(crate) struct IdempotencyKeyGuard {
     key_issuer: Arc<KeyIssuer>,
     pub(crate) key: IdempotencyKey,
@@ -61,7 +61,8 @@ impl KeyIssuer {
         })
     }
 
-    /// Returns the clock for issue times of keys. It shows the groups' replicated time, not the machine's clock.
+    /// Returns the clock that provides the issue times of keys. It follows the groups' replicated time, not the
+    /// machine's clock.
     pub(crate) fn clock(&self) -> &dyn Clock {
         &*self.clock
     }

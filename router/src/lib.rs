@@ -13,7 +13,7 @@
 //! - `batch` splits batches by group and merges the responses. `pipeline` serves many operations on one stream, and
 //!   `coalesce` coalesces them.
 //! - `scan` merges the groups' keys in order. `watch` follows the groups' logs.
-//! - `admin` serves operators. `primary_change` waits until a change of primary that an operator requested is complete.
+//! - `admin` serves operators. `primary_change` waits for an operator-requested change of primary to complete.
 //! - `backup` makes a consistent cut through all groups and reads it.
 //!
 //! The router updates its view from the metadata store in the background. No request waits for metadata.

@@ -78,7 +78,7 @@ impl Metrics {
             )?,
             requests: registry.counter(
                 "fulcrum_router_requests_total",
-                "Requests to groups, by outcome: ok, or what the caller must do about the error.",
+                "Requests to groups, by outcome: ok, or the action that the error requires of the caller.",
                 &["keyspace", "mode", "level", "operation", "outcome"],
             )?,
             errors: registry.counter(
@@ -99,7 +99,7 @@ impl Metrics {
             )?,
             downgrades: registry.counter(
                 "fulcrum_router_downgrades_total",
-                "Reads served at a weaker level that the request listed as acceptable.",
+                "Reads downgraded to a weaker consistency level that the request allowed.",
                 &["keyspace", "mode", "level"],
             )?,
             receipts_violated,
@@ -111,13 +111,13 @@ impl Metrics {
             )?,
             watches_ended: registry.counter(
                 "fulcrum_router_watches_ended_total",
-                "Watches that ended, by cause: client (disconnected), stopped (router), or that of the error.",
+                "Watches that ended, by cause: client (disconnected), stopped (router shutdown), or the error's cause.",
                 &["keyspace", "cause"],
             )?,
             watched_groups: registry
                 .gauge(
                     "fulcrum_router_watched_groups",
-                    "Groups that open watches read, summed over the watches.",
+                    "Number of groups being watched, summed over all open watches.",
                     &[],
                 )?
                 .with_label_values(&[] as &[&str]),
@@ -225,8 +225,8 @@ impl Metrics {
         self.watch_changes.with_label_values(&[keyspace]).inc_by(changes as u64);
     }
 
-    /// Counts the end of a watch. `cause` is that of an error, `client` if the client disconnected, or `stopped` if the
-    /// router stops.
+    /// Counts the end of a watch. `cause` is the error's cause label, `client` if the client disconnected, or `stopped`
+    /// if the router stops.
     pub(crate) fn watch_ended(&self, keyspace: &str, open: &IntGauge, cause: &str) {
         open.dec();
         self.watches_ended.with_label_values(&[keyspace, cause]).inc();
@@ -257,7 +257,8 @@ fn outcome_name(error: &RequestError) -> &'static str {
     }
 }
 
-/// Returns the cause of an error as dashboards group it. Errors that the caller must fix have the cause `request`.
+/// Returns the `cause` label of an error, by which dashboards group errors. Errors that the caller must fix have the
+/// cause `request`.
 pub(crate) fn cause(error: &RequestError) -> &'static str {
     match error {
         RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoDataLeft => {

@@ -4,8 +4,8 @@
 //! message are coalesced (see [`crate::coalesce`]). Operations with a recorded trace are sent alone.
 //!
 //! The task stops reading the stream while too many operations are in flight or while the client does not read its
-//! responses. When the router shuts down, the task reads no further, answers the operations that it has read and ends
-//! the stream. The client then continues on another router.
+//! responses. When the router shuts down, the task stops reading, answers the operations that it has read and ends the
+//! stream. The client then continues on another router.
 
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
 use crate::dispatch::{Dispatch, RoutedRequest};
@@ -34,9 +34,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-/// Maximum number of operations of one pipeline in flight. Above it, the stream is not read.
+/// Maximum number of operations in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
-/// Maximum size of keys and values of one pipeline in flight. Above it, the stream is not read.
+/// Maximum bytes of keys and values in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Responses that wait to be sent to the client.
@@ -75,7 +75,7 @@ impl Outbox {
     }
 
     /// Delivers the result of a coalesced request. Returns the positions of the operations that failed individually, in
-    /// order. The caller must handle these.
+    /// order. The caller must resend those operations.
     fn deliver_to_all(&self, ids: &[u64], kind: PassthroughKind, result: Result<Reply, RequestError>) -> Vec<usize> {
         let refuse = |error: &RequestError| {
             self.fill(ids.len(), |batch| {
@@ -100,7 +100,7 @@ impl Outbox {
         }
     }
 
-    /// Lets `put` add `count` responses to the batch.
+    /// Calls `put`, which adds `count` responses to the batch. Wakes the pipeline's task if the batch was empty.
     fn fill(&self, count: usize, put: impl FnOnce(&mut BatchBuilder<v1::PipelineAnswer>)) {
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         put(&mut answers.batch);
@@ -112,7 +112,7 @@ impl Outbox {
         }
     }
 
-    /// Takes all responses, split into messages, and their number.
+    /// Takes all queued responses. Returns them split into messages, together with the number of responses.
     fn take(&self) -> (Vec<PipelineResponse>, usize) {
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         let mut messages = Vec::with_capacity(1);
@@ -247,7 +247,7 @@ impl KvService {
                 ms => Duration::from_millis(ms.into()).min(timeout::LONGEST_DEADLINE),
             };
         let Some(op) = op.op else {
-            let reason = "an operation of the pipeline has no op".into();
+            let reason = "an operation in the pipeline is missing its op field".into();
             return outbox.deliver(id, PassthroughKind::Get, Err(RequestError::Invalid { reason }));
         };
         let seen = map_of(&op);
@@ -389,7 +389,7 @@ impl KvService {
     }
 }
 
-/// Sends the operations at the positions `left` of a coalesced request again, each as its own request.
+/// Resends some operations of a coalesced request, each as its own request. `left` holds their positions.
 fn send_alone(
     dispatch: &Arc<Dispatch>,
     request: RoutedRequest,
@@ -400,8 +400,8 @@ fn send_alone(
     outbox: &Arc<Outbox>,
 ) {
     let (view, now) = (dispatch.table.view(), Instant::now());
-    // Keep all of the router's own idempotency keys in flight until the last operation completes, so that no group
-    // drops a stored outcome.
+    // Keep all router-issued idempotency keys in flight until the last operation completes. Otherwise the low-water
+    // mark could advance, and a group could drop an outcome that a retry needs.
     let key_guards = Arc::new(key_guards);
     for (place, ((bytes, request), id)) in split(request).into_iter().zip(ids).enumerate() {
         if left.binary_search(&place).is_err() {

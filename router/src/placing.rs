@@ -41,8 +41,8 @@ impl AdminService {
         let (others, wanted) = (others.count(), assess(&view.cluster_state).wanted);
         if !request.abort && others < wanted {
             return Err(invalid(format!(
-                "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, and there are \
-                 {others}; start more nodes"
+                "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
+                 but the cluster has only {others}; start more nodes"
             )));
         }
         self.store

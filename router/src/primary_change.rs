@@ -1,8 +1,9 @@
-//! Waits until a change of primary that an operator requested is complete.
+//! Waits for an operator-requested change of primary to complete.
 //!
 //! A shard-node can only confirm that it has started the change. The change completes on another node or is abandoned.
 //! This module therefore waits, within the deadline, until the routing table shows a newer epoch and the new primary is
-//! ready. Meanwhile it repeats the request. This restarts an abandoned change and does not affect one in progress.
+//! ready. Meanwhile the router repeats the request, which restarts an abandoned change and does not affect one in
+//! progress.
 
 use crate::admin::{AdminService, ShardClient, timed};
 use fulcrum_common::routing::{Primary, RoutingView};
@@ -24,7 +25,7 @@ const TRAVEL: Duration = Duration::from_millis(100);
 pub(crate) enum PromotionCommand {
     /// Ask the primary to transfer its role.
     HandOver(internal::HandOverRequest),
-    /// Ask a replica to start a group that has lost all listed data.
+    /// Ask a replica to force-start a group whose configured replicas have all lost their data.
     ForceStart(internal::ForceStartRequest),
 }
 

@@ -8,7 +8,7 @@
 //! - the session's position,
 //! - the replicas that acknowledged a write.
 //!
-//! After a violation, a read can be retried. The outcome of a write is then unknown. `fulcrum-checker` checks the same
+//! After a violation, a read can be retried, whereas a write has an unknown outcome. `fulcrum-checker` checks the same
 //! claims in recorded histories.
 //!
 //! A router cannot detect a false receipt that claims all requested guarantees. Some responses do not pass through this
@@ -71,9 +71,9 @@ impl fmt::Display for ViolationReason {
             ViolationReason::Group => "the receipt belongs to another group",
             ViolationReason::Level => "the achieved level is weaker than every level that the request accepts",
             ViolationReason::Proof => "the receipt does not prove the level that it states",
-            ViolationReason::Session => "the response is behind the position that the session has seen",
+            ViolationReason::Session => "the response is behind the log position that the session has seen",
             ViolationReason::Acknowledgements => {
-                "too few replicas acknowledged the write, or the responding replica did not"
+                "too few replicas acknowledged the write, or the responding replica is not among them"
             }
         })
     }
@@ -155,7 +155,8 @@ fn missing(request: &RoutedRequest, malformed: &Malformed) -> Violation {
     }
 }
 
-/// Checks a receipt against the operation at position `place` of a coalesced request. Any other request has position 0.
+/// Checks a receipt against the operation at position `place` of a coalesced request. For a request that is not
+/// coalesced, `place` is 0.
 fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &Claims) -> Result<(), Violation> {
     let violated = |reason| Violation {
         reason,
@@ -191,8 +192,9 @@ fn read_claims(read: &ReadRequest, claims: &Claims) -> Option<ViolationReason> {
 
 /// Runs a check that depends on the options of the keyspace.
 ///
-/// An operator can weaken the options while a request is in flight. The receipt must then satisfy the new options. If the
-/// node has a newer map than this router, the new options are unknown, and the receipt must satisfy the weakest ones.
+/// An operator can weaken the options while a request is in flight. A receipt that fails the old options is then
+/// checked against the new ones. If the node has a newer map than this router, the new options are unknown, so the
+/// check uses the weakest possible options.
 fn with_options(
     table: &RoutingTable,
     request: &RoutedRequest,
@@ -249,8 +251,8 @@ fn is_proved(claims: &Claims, seen: Option<LogPosition>) -> bool {
     }
 }
 
-/// Returns whether a position is behind the one that the session has seen. In a history, neither the index nor the
-/// epoch ever decreases, so both must have reached the seen position.
+/// Returns whether `at` is behind the position that the session has seen. Along a history, neither the index nor the
+/// epoch ever decreases, so `at` is behind if either is lower.
 fn is_behind(at: LogPosition, seen: Option<LogPosition>) -> bool {
     let seen = seen.filter(|seen| seen.index > Index::ZERO);
     seen.is_some_and(|seen| at.index < seen.index || at.epoch < seen.epoch)

@@ -1,9 +1,9 @@
 //! Scans all groups of a keyspace and merges their rows in key order, page by page.
 //!
-//! Keys are distributed over the groups by hash, so each page reads every group from the same start key. A group's part
-//! is complete up to its last key, or up to the end of the range. The merged rows have no gaps only up to the
-//! *smallest* of these last keys. A page contains only those rows. The resume token is the last key of the page. It
-//! needs no state in the router, so any router can continue the scan.
+//! Keys are distributed over the groups by hash, so each page reads every group from the same start key. Each group's
+//! response covers the range up to its last returned key, or up to the end of the range. The merged rows have no gaps
+//! only up to the *smallest* of these last keys, so the page ends there. The resume token is the last key of the page.
+//! It needs no state in the router, so any router can continue the scan.
 
 use crate::dispatch::RoutedRequest;
 use crate::requests;
@@ -99,7 +99,8 @@ impl Scan {
             let goes_on = |page: &v1::ScanPage| !page.resume_token.is_empty() && self.left > 0;
             match page {
                 Ok(page) if goes_on(&page) => {
-                    // The client cancelled the scan. Its span records that when dropped.
+                    // A failed send means that the client cancelled the scan. The span records the cancellation when it
+                    // is dropped.
                     if pages.send(Ok(page)).await.is_err() {
                         return;
                     }

@@ -1,5 +1,5 @@
-//! Starts a router on its own thread, with a `current_thread` runtime. A request that never changes threads costs half
-//! the CPU time.
+//! Starts a router on its own thread, with a `current_thread` runtime. Keeping each request on one thread halves its
+//! CPU time.
 
 use crate::admin::AdminService;
 use crate::backup::BackupService;
@@ -37,8 +37,8 @@ use tokio::sync::oneshot;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
-/// How long calls in flight may continue when the router shuts down. Pipelines and watches, which could last forever,
-/// end by themselves.
+/// How long calls in flight may continue when the router shuts down. Pipelines and watches could last forever, so they
+/// end themselves at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
 
 const SERVICES: &[&str] = &[
@@ -90,7 +90,7 @@ impl RunningRouter {
     /// Waits until the router has ended.
     ///
     /// # Errors
-    /// The failure that ended it. Restart the router then.
+    /// The failure that stopped the router. The caller should restart the router.
     pub async fn ended(&self) -> Result<(), String> {
         self.thread.ended().await
     }
@@ -188,7 +188,7 @@ fn no_metadata(error: &StoreError) -> StartError {
     StartError::Config(format!("cannot read the cluster map from the metadata store: {error}"))
 }
 
-/// Everything that is created before the router's thread.
+/// The values that are created at startup and then moved to the router's thread.
 struct RouterParts {
     config: RouterConfig,
     store: ClusterStore,

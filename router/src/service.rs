@@ -31,13 +31,13 @@ const PAGES_AHEAD: usize = 2;
 #[derive(Clone)]
 pub(crate) struct KvService {
     pub(crate) dispatch: Arc<Dispatch>,
-    /// The groups' replicated time. Client ids are issued with it.
+    /// A clock that follows the groups' replicated time. It provides the issue time of client ids.
     pub(crate) clock: Arc<ClusterClock>,
     /// Deadline of requests that specify none.
     pub(crate) default_deadline: Duration,
     /// The open watches.
     pub(crate) watches: WatchLimiter,
-    /// Streams end when the router stops.
+    /// The router's lifecycle. Open streams end when the router stops.
     pub(crate) lifecycle: Lifecycle,
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn misplaced(reply: &Reply) -> RequestError {
     match reply {
         Reply::Answered(answered) => unexpected(&answered.answer),
         Reply::Passthrough { .. } | Reply::PassthroughMany { .. } => RequestError::Unknown {
-            reason: "the shard-node's response has another format than requested".into(),
+            reason: "the shard-node's response is not in the requested format".into(),
         },
     }
 }
@@ -264,8 +264,7 @@ impl v1::kv_server::Kv for KvService {
     type WatchStream = ReceiverStream<Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        // The span covers only the opening of the watch. The watch can last forever, and its later messages are not
-        // responses to this call.
+        // The span covers only the opening of the watch, because the stream can stay open indefinitely.
         let span = begin(&request, "fulcrum.v1.Kv/Watch", "Watch");
         let ends = timeout::asked(&request).map(|time| Instant::now() + time);
         let opened = watch::open(self, permitted(request)?, ends, span.context()).await;

@@ -16,8 +16,8 @@ pub(crate) fn looking<T>(request: &Request<T>) -> Result<Caller, Status> {
     Ok(caller)
 }
 
-/// Fails if the caller may not read the keyspace. Call this first, so that the response reveals nothing about the
-/// keyspace.
+/// Fails if the caller may not read the keyspace. Call this before any other check, so that the response reveals
+/// nothing about the keyspace.
 pub(crate) fn sees(caller: &Caller, keyspace: &str) -> Result<(), Status> {
     let may = caller.may(Right::Read, keyspace);
     may.map_err(|error| status::error_to_status(&error))

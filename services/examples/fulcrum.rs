@@ -1,6 +1,7 @@
 //! The `fulcrum` command line for the end-to-end tests of the services.
 //!
-//! Cargo builds the examples of a package with its tests, but not the programs of other packages.
+//! This is an example because Cargo builds a package's examples with its tests, but does not build the binaries of
+//! other packages.
 
 use std::process::ExitCode;
 

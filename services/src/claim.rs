@@ -1,14 +1,15 @@
 //! Claims a node's number for one data directory, by a record in the metadata store.
 //!
-//! If two processes have the same node number, at most one of them can change anything. Every data directory has a
-//! random id. The key `/fulcrum/<cluster>/directories/<N>` holds the id and the [`Place`] of the directory that belongs
-//! to node N. Another directory can take over the claim only while no process with that number is alive, for example
-//! after a disk was replaced. The replacing transaction checks this. Every later transaction of a node checks that its
-//! own claim is still valid. The metadata store thus fences a process that was replaced while it was away.
+//! If two processes have the same node number, at most one of them can change cluster metadata. Every data directory
+//! has a random id. The key `/fulcrum/<cluster>/directories/<N>` holds the id and the [`Place`] of the directory that
+//! belongs to node N. Another directory can take over the claim only while no process with that number is alive, for
+//! example after a disk was replaced. The takeover transaction checks this condition. Every later transaction of a node
+//! checks that its own claim is still valid. The metadata store thus fences a process that was replaced while it was
+//! paused or disconnected.
 //!
-//! A copy of a directory has the same id but another place. Its process must wait until the lease of the first process
-//! expires. The same directory at the same place needs no wait, because the directory's lock shows that the first
-//! process is dead.
+//! A copy of a directory has the same id but a different `Place`. A process that uses the copy must wait until the
+//! previous process's lease expires. A restart with the same id and `Place` needs no wait: holding the directory's lock
+//! proves that the previous process is dead.
 //!
 //! Out of scope: messages that a fenced process still sends to its peers before it ends. Replication checks the data
 //! ids.
@@ -22,18 +23,18 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Number of attempts to write the record. Each one fails if another process changes the record in between.
+/// Maximum number of attempts to write the record. An attempt fails if another process changes the record concurrently.
 const TRIES: u32 = 5;
 
-/// The record of one node.
+/// The claim record of one node in the metadata store.
 pub(crate) struct Claim {
     node: NodeId,
     key: String,
     alive_key: String,
 }
 
-/// Location of a data directory: the machine since its last boot, the device and the inode.
-/// A copy, a moved volume and a restarted machine each get a different `Place`.
+/// Location of a data directory: the machine's boot id, the device and the inode. Copying the directory, moving its
+/// volume or rebooting the machine changes the `Place`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place(String);
 
@@ -58,7 +59,7 @@ impl fmt::Display for Place {
 
 /// The result of a claim.
 pub(crate) enum Taken {
-    /// The directory belongs to the node as long as this comparison holds.
+    /// The claim succeeded. The directory belongs to the node as long as this revision comparison holds.
     Ours(Compare),
     /// The node's number belongs to another directory. Contains the error message.
     Rejected(String),
@@ -79,7 +80,7 @@ impl Claim {
         Compare::new(self.key.clone(), mod_revision)
     }
 
-    /// Claims the node's number for a directory, unless a living process uses another one.
+    /// Claims the node's number for a directory, unless a live process uses that number with another directory.
     pub(crate) async fn take(
         &self,
         metadata: &dyn Metadata,
@@ -103,7 +104,7 @@ impl Claim {
                 }
                 unchanged.push(Compare::new(self.alive_key.clone(), Revision::ABSENT));
                 if !same_id {
-                    tracing::warn!(node = %self.node, "this node now has another data directory than before");
+                    tracing::warn!(node = %self.node, "this node was last registered with another data directory");
                 }
             }
             let put = Op::put(self.key.clone(), record.clone());
@@ -115,14 +116,15 @@ impl Claim {
             }
         }
         let reason = format!(
-            "cannot register this process as {}: {} keeps changing; stop other processes that start with the same number",
+            "cannot register this process as {}: {} keeps changing; stop other processes that use the same \
+             node number",
             self.node, self.key
         );
         Err(MetadataError::Unavailable(reason))
     }
 
-    /// Returns the error message for [`Taken::Alive`]. It must not blame a copy yet: after a reboot, the same directory
-    /// has another place.
+    /// Returns the error message for [`Taken::Alive`]. The message must not report a copied directory yet, because a
+    /// reboot also changes the directory's `Place`.
     pub(crate) fn leased(&self) -> String {
         format!(
             "the previous process of {} still has a lease; waiting for it to expire",
@@ -133,15 +135,16 @@ impl Claim {
     fn taken(&self) -> String {
         let node = self.node;
         format!(
-            "{node} is alive with another data directory; nothing was changed; give this node its own number. If you replaced \
-             the disk of {node}, start this process again in a few seconds, after the old lease has expired"
+            "{node} is alive with another data directory; nothing was changed; give this process a unique node \
+             number. If you replaced the disk of {node}, start this process again in a few seconds, after the old \
+             lease has expired"
         )
     }
 
     /// Returns the reason if the directory no longer belongs to the node.
     ///
-    /// A missing record does not mean that another directory replaced this one. It means that etcd has lost its data.
-    /// The node can change no metadata until the data is restored, but it can continue everything else.
+    /// A missing record means that etcd has lost its data, not that another directory replaced this one. The node keeps
+    /// running, but cannot change metadata until etcd's data is restored.
     pub(crate) async fn is_lost(
         &self,
         metadata: &dyn Metadata,
@@ -151,8 +154,9 @@ impl Claim {
         match metadata.get(&self.key).await? {
             Some(found) if found.mod_revision == claimed.mod_revision => Ok(None),
             Some(_) => Ok(Some(format!(
-                "another data directory has become {node} while this process had no lease; this process can no longer change \
-                 cluster metadata; stop the other process and restart this one, or give this one its own number"
+                "another data directory was registered as {node} while this process had no lease; this process can no \
+                 longer change cluster metadata; stop the other process and restart this one, or give this one a \
+                 unique node number"
             ))),
             None => Err(MetadataError::Unavailable(format!(
                 "etcd has lost this cluster's metadata ({} is missing); sync and async groups cannot fail over; restore etcd's data",

@@ -8,8 +8,9 @@
 //! `/fulcrum/<cluster>/founding`. A data directory keeps the id of its instance in the file `founding`. A directory
 //! without this file joins the current instance. If the file has another id, the node stops with an error.
 //!
-//! A node with data never creates an instance id. In an etcd that lost its data, running nodes would mistake the new id
-//! for another cluster's id, and `fulcrum metadata repair` could not restore the metadata from them.
+//! A node that already has data never creates an instance id. If it created one after etcd lost its data, running nodes
+//! would mistake the new id for another cluster's id. `fulcrum metadata repair` could then not restore the metadata
+//! from those nodes.
 //!
 //! A node's number also belongs to one data directory only. A process can change metadata only while this claim is
 //! valid (see `claim`).
@@ -40,7 +41,7 @@ type ClusterInstanceId = String;
 const INSTANCE_FILE: &str = "founding";
 const DIRECTORY: &str = "directory";
 const COPIED: &str = "another running process uses a copy of this data directory; stop one of the two";
-/// Leases may expire slightly later than their duration.
+/// Margin for lease expiry, because a lease can expire slightly late.
 const LEASE_SLACK: Duration = Duration::from_secs(2);
 
 /// Access to cluster metadata for a node with a data directory. Every call fails until the data is known to belong to
@@ -95,7 +96,8 @@ impl OwnCluster {
         Ok(&*self.metadata)
     }
 
-    /// Returns the comparison that holds as long as this directory belongs to the node.
+    /// Returns the revision comparison that guards the node's transactions. It holds as long as this directory belongs
+    /// to the node.
     async fn claimed(&self) -> Result<&Compare, MetadataError> {
         self.checked.get_or_try_init(|| self.check()).await
     }
@@ -178,8 +180,9 @@ impl OwnCluster {
             Some(found) => Ok(String::from_utf8_lossy(&found.value).into_owned()),
             None if is_new => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
             None => Err(self.refuse(format!(
-                "etcd has no cluster named '{}', to which {} belongs; nothing was changed; check `etcd.endpoints`. If etcd lost its data, \
-                 run `fulcrum metadata repair` while other nodes run, or restore a snapshot, then start this node again",
+                "etcd has no cluster named '{}', but {} belongs to that cluster; nothing was changed; check \
+                 `etcd.endpoints`. If etcd lost its data, run `fulcrum metadata repair` while other nodes are \
+                 running, or restore a snapshot, then start this node again",
                 self.cluster,
                 self.data_dir.display()
             ))),
@@ -231,11 +234,11 @@ impl Metadata for OwnCluster {
         let claimed = self.claimed().await.map_err(not_applied)?;
         let kept = self.metadata.keep_alive(lease).await;
         match (self.still_ours(claimed).await, kept) {
-            // A node that changes no metadata must also notice that it was replaced. If the check is impossible now,
-            // the next lease renewal repeats it.
+            // Check the claim on every lease renewal, so that a node that writes no metadata also notices that it was
+            // replaced. If the check cannot run now, the next renewal repeats it.
             (Err(_), Ok(())) if self.refused.borrow().is_none() => Ok(()),
-            // If etcd has lost its data, the lease is missing, too. Return the failed check instead, so that the node
-            // does not register again.
+            // If etcd has lost its data, the lease is missing, too. Return the claim check's error instead of
+            // `NoSuchLease`, so that the node does not register again.
             (Err(reason), Ok(()) | Err(MetadataError::NoSuchLease { .. })) => Err(not_applied(reason)),
             (_, kept) => kept,
         }
@@ -254,8 +257,8 @@ impl Metadata for OwnCluster {
     }
 }
 
-/// Converts an error of the ownership check. The caller's own write was either not sent or rejected, so it was
-/// certainly not applied.
+/// Converts `Unknown` from the ownership check to `Unavailable`. The caller's own write was either not sent or
+/// rejected, so it was certainly not applied.
 fn not_applied(error: MetadataError) -> MetadataError {
     match error {
         MetadataError::Unknown(reason) => MetadataError::Unavailable(reason),
@@ -300,7 +303,8 @@ mod tests {
             "all nodes join the same cluster instance"
         );
 
-        // An emptied etcd. For the second round, the third node creates another cluster of the same name there.
+        // `other` simulates an etcd that lost its data. Before the second iteration, node 3 creates another cluster of
+        // the same name in it.
         let (other, third) = (etcd(), tempfile::tempdir().unwrap());
         for reported in ["no cluster named 'test'", "another cluster named 'test'"] {
             let before = other.list("/").await.unwrap();
@@ -338,7 +342,8 @@ mod tests {
         let (metadata, first, second) = (etcd(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let one = node(&metadata, first.path());
         let lease = register(&one).await.unwrap();
-        // The first process is alive. Another directory is rejected. The same directory is accepted, as after a kill.
+        // While the first process is alive, a claim from another directory is rejected. A claim from the same directory
+        // is accepted, as for a restart after a kill.
         let other = node(&metadata, second.path());
         assert!(register(&other).await.is_err());
         let why = other.refused().await;
@@ -346,8 +351,8 @@ mod tests {
         let later = register(&node(&metadata, first.path())).await.unwrap();
         one.keep_alive(lease).await.unwrap();
 
-        // The lease has expired, so another disk can replace the first one. If the first process was only away, it may
-        // no longer change anything.
+        // The lease has expired, so another disk can replace the first one. The first process is then fenced, even if
+        // it is still running.
         metadata.revoke_lease(later).await.unwrap();
         let other = node(&metadata, second.path());
         register(&other).await.unwrap();
@@ -381,7 +386,8 @@ mod tests {
         assert!(copy.refused().await.contains("copy"));
         one.txn(Vec::new(), vec![Op::put("/a", "1")]).await.unwrap();
 
-        // The first process counts as dead. The copy is now the node and fences the first process.
+        // Revoke the lease, so that the first process counts as dead. The process with the copied directory then takes
+        // over the node number and fences the first process.
         metadata.revoke_lease(lease).await.unwrap();
         let moved = node(&metadata, second.path());
         register(&moved).await.unwrap();

@@ -37,7 +37,8 @@ async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<()
         ended = coordinator.ended() => return Err(ExitReason::of_end(ended)),
         () = signals.next() => {}
     }
-    // `shutdown` blocks on a thread. Calls in flight may still need the current thread for their requests to etcd.
+    // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
+    // requests to etcd.
     let stopping = tokio::task::spawn_blocking(move || coordinator.shutdown());
     let stopped = signals.while_stopping(stopping).await?;
     stopped.map_err(|error| ExitReason::Service(format!("the coordinator did not shut down cleanly: {error}")))

@@ -1,4 +1,4 @@
-//! The common frame of all processes: settings, telemetry, the runtime, signals and exit codes.
+//! Startup and shutdown code shared by all processes: settings, telemetry, the runtime, signals and exit codes.
 
 use fulcrum_common::StartError;
 use fulcrum_common::telemetry::{self, TelemetryConfig};
@@ -53,7 +53,7 @@ impl ExitReason {
 
 /// Runs a service until it ends, and returns the exit code. Sets up the runtime and telemetry.
 ///
-/// One thread suffices, because services have their own threads. Only the etcd client uses this one.
+/// A single-threaded runtime suffices, because services have their own threads. Only the etcd client uses this runtime.
 pub fn run<S, F>(
     name: &'static str,
     settings: Result<S, ExitReason>,
@@ -89,7 +89,7 @@ where
     }
 }
 
-/// `SIGTERM` and Ctrl-C.
+/// Listens for `SIGTERM` and `SIGINT` (Ctrl-C).
 #[derive(Debug)]
 pub struct Signals {
     terminate: Signal,

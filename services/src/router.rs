@@ -32,7 +32,8 @@ async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), Exi
         ended = router.ended() => return Err(ExitReason::of_end(ended)),
         () = signals.next() => {}
     }
-    // `shutdown` blocks on a thread. Calls in flight may still need the current thread for their requests to etcd.
+    // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
+    // requests to etcd.
     let stopping = tokio::task::spawn_blocking(move || router.shutdown());
     let stopped = signals.while_stopping(stopping).await?;
     stopped.map_err(|error| ExitReason::Service(format!("the router did not shut down cleanly: {error}")))

@@ -113,7 +113,7 @@ impl Default for CoordinatorSettings {
     }
 }
 
-/// Adds the section to the key in an error, so that operators can find the setting.
+/// Prefixes the key in a validation error with its section, so that operators can find the setting.
 fn in_section(section: &str, refused: Result<(), ConfigError>) -> Result<(), ConfigError> {
     refused.map_err(|error| match error {
         ConfigError::Value { key, reason } => invalid(format!("{section}.{key}"), reason),
@@ -124,7 +124,7 @@ fn in_section(section: &str, refused: Result<(), ConfigError>) -> Result<(), Con
 impl Validate for ShardNodeSettings {
     fn validate(&self) -> Result<(), ConfigError> {
         if self.shard_node.node == 0 {
-            let reason = "missing; set a number of 1 or more that no other node of the cluster has (--node)";
+            let reason = "missing; set a node number of 1 or more that is unique in the cluster (--node)";
             return Err(invalid("shard_node.node", reason));
         }
         self.auth.validate()?;

@@ -1,5 +1,5 @@
-//! Waits for etcd at the start of routers and coordinators, which cannot serve without the cluster map.
-//! They do not listen for clients yet. Probes report them as alive but not ready, with the reason.
+//! Waits for etcd when a router or coordinator starts, because neither can serve without the cluster map. During the
+//! wait, the process does not listen for clients. Health probes report it as alive but not ready, with the reason.
 
 use crate::process::ExitReason;
 use fulcrum_common::metadata::GuardedMetadata;
@@ -15,7 +15,8 @@ use std::time::Duration;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-/// Waits for the cluster's metadata. Meanwhile, it logs the reason and serves it to probes at `probed`.
+/// Waits for the cluster's metadata. Meanwhile, logs the reason for the wait and serves that reason to health probes on
+/// the address `probed`.
 ///
 /// # Errors
 /// The metadata is invalid, the port is not available, or the certificates cannot be used.
@@ -25,7 +26,7 @@ pub async fn for_metadata(
     probed: Option<SocketAddr>,
     tls: &TlsConfig,
 ) -> Result<ClusterStore, ExitReason> {
-    // Problems with certificates would prevent the service later, so they are reported before the wait.
+    // Load the certificates before the wait, so that an invalid certificate is reported immediately.
     let metrics = Metrics::new();
     let tls = Tls::open(tls, &metrics).map_err(StartError::from)?;
     let shown = etcd.shown();

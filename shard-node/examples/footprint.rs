@@ -166,7 +166,7 @@ fn key_of(number: u64) -> Bytes {
     Bytes::from(format!("user{number:016}"))
 }
 
-/// Maps the numbers below `keys` to the same numbers in another order.
+/// Permutes the numbers below `keys`.
 fn scatter(n: u64, keys: u64) -> u64 {
     const PRIME: u64 = 15_485_863;
     (n % keys * PRIME) % keys

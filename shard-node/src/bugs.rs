@@ -5,12 +5,12 @@
 
 use fulcrum_types::{Index, Version, WriteOutcome};
 
-/// A bug of the node. The protocol cores define their own.
+/// A deliberate bug in the shard-node. The protocol cores define their own bugs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
-    /// Answers a write as soon as it is ordered.
+    /// Answers a write as soon as it is appended to the log.
     ReplyBeforeAcknowledged,
-    /// Releases a read although the lease expired while the read was evaluated.
+    /// Returns the result of a read although the lease expired while the read was evaluated.
     SkipLeaseRecheck,
     /// Answers an `async` write although the lease expired before the response could be sent.
     SkipWriteRecheck,
@@ -30,13 +30,13 @@ pub enum Bug {
     ReadBeforeApplied,
     /// A new primary ignores all locks that were taken before its epoch.
     ForgetLocksOnFailover,
-    /// Answers a commit as soon as the home group has ordered it.
+    /// Answers a commit as soon as the home group has appended it to the log.
     AnswerBeforeDecided,
     /// Takes no locks on keys that a transaction only read.
     ReleaseReadLocksEarly,
-    /// Applies the writes of a commit again when the commit is reported again.
+    /// Applies a transaction's writes a second time when its commit decision arrives again.
     ApplyIntentsTwice,
-    /// Prepares an attempt that was refused or resolved before.
+    /// Prepares a transaction attempt that the group has already refused or resolved.
     PrepareAfterTheMark,
     /// Records a commit although an abort is recorded.
     CommitAfterTheAbort,
@@ -44,7 +44,7 @@ pub enum Bug {
     CommitPastLocks,
     /// Deletes the record of a commit that some participants have not resolved.
     DropUnresolvedCommits,
-    /// Gives writes the version of the resolve instead of the prepare.
+    /// Gives a transaction's writes the version of the resolve entry instead of the prepare entry.
     VersionOfTheResolve,
     /// Does not advance replicated time in groups without writes.
     TimeStandsStill,
@@ -80,7 +80,7 @@ impl Bugs {
     }
 }
 
-/// The outcomes of writes that a bug reports as applied in this entry.
+/// Fabricates `Applied` outcomes at this index, for bugs that falsely report writes as applied.
 pub(crate) fn as_if_applied(index: Index, writes: usize) -> Vec<WriteOutcome> {
     let outcome = WriteOutcome::Applied {
         version: Version(index.0),

@@ -35,22 +35,23 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// A call to the metadata store.
 #[derive(Debug)]
 pub(crate) enum Call {
-    /// Ends with [`Event::CasOutcome`].
+    /// The result arrives as [`Event::CasOutcome`].
     CompareAndSwap {
         group: GroupId,
         attempt: CasId,
         expected: ConfigVersion,
         proposal: GroupConfiguration,
     },
-    /// Ends with [`Event::Configuration`] if the store has one. Otherwise no event follows.
+    /// The result arrives as [`Event::Configuration`] if the store has a configuration for the group. Otherwise no
+    /// event follows.
     ReadConfiguration { group: GroupId },
-    /// Ends with [`Event::LeaseGone`] if the node has no lease. Otherwise no event follows.
+    /// The result arrives as [`Event::LeaseGone`] if the node has no lease. Otherwise no event follows.
     ReadLease { group: GroupId, node: NodeId },
     /// No event follows. If the write fails, the next version replaces it.
     RecordDiskVersion { version: u64 },
 }
 
-/// What placement needs besides the connection.
+/// Dependencies of the placement task, other than the connection to the metadata store.
 pub(crate) struct Placing {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) every: Duration,
@@ -68,7 +69,7 @@ pub(crate) struct Membership {
     pub(crate) metrics: Arc<NodeMetrics>,
 }
 
-/// Receivers of newer maps, configurations and tokens, besides the event loop.
+/// Components, other than the event loop, that receive updates of the cluster map, configurations and tokens.
 pub(crate) struct Followers {
     pub(crate) map: watch::Sender<Arc<ClusterMap>>,
     /// Finds the replicas of other groups.
@@ -87,7 +88,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts to connect and publishes newer maps to `followers`. Call it within a tokio runtime.
+    /// Connects in the background and publishes cluster map updates to `followers`. Call it within a tokio runtime.
     pub(crate) fn start(
         metadata: Arc<dyn Metadata>,
         cluster: ClusterId,
@@ -150,13 +151,14 @@ impl Cluster {
                     };
                     self.inbox.event(event);
                 }
-                // The replication core repeats its reads, and the next disk version replaces this one.
+                // Dropping these calls is safe: the replication core retries its reads, and the next disk version
+                // supersedes this one.
                 Call::ReadConfiguration { .. } | Call::ReadLease { .. } | Call::RecordDiskVersion { .. } => {}
             }
         }
     }
 
-    /// Gives up the node's lease in the metadata store. Waits for that at most `within`.
+    /// Revokes the node's lease in the metadata store. Waits at most `within` for the revocation.
     pub(crate) async fn leave(&self, within: Duration) {
         self.leaving.cancel();
         // After a timeout, the lease expires by itself.
@@ -200,7 +202,7 @@ async fn when_open(store: &mut watch::Receiver<Option<ClusterStore>>) -> Option<
     store.wait_for(Option::is_some).await.ok()?.clone()
 }
 
-/// Registers the node and renews its lease every third of the lease duration, until the node leaves.
+/// Registers the node and renews its lease at intervals of one third of the lease duration, until the node leaves.
 async fn stay_registered(
     mut store: watch::Receiver<Option<ClusterStore>>,
     membership: Membership,
@@ -236,7 +238,7 @@ async fn stay_registered(
             if leaving.run_until_cancelled(tokio::time::sleep(ttl / 3)).await.is_none() {
                 registered.send_replace(None);
                 if let Err(error) = within(deadline, store.leave_node(lease)).await {
-                    tracing::warn!(%node, %error, "cannot delete the node lease; it expires by itself");
+                    tracing::warn!(%node, %error, "cannot revoke the node lease; it will expire on its own");
                 }
                 return;
             }
@@ -271,8 +273,8 @@ async fn recorded_disk_version(store: &ClusterStore, node: NodeId, deadline: Dur
     }
 }
 
-/// Forwards newer maps, configurations and tokens. Sends the recorded disk version first, because the node compares it
-/// with its disk before it starts any replica.
+/// Forwards updates of the cluster map, configurations and tokens from the metadata store. Sends the recorded disk
+/// version first, because the node compares it with the version on its disk before it starts any replica.
 async fn follow(
     mut store: watch::Receiver<Option<ClusterStore>>,
     node: NodeId,
@@ -374,7 +376,7 @@ impl Caller {
                     let result = within(deadline, write).await;
                     metrics.metadata_call("record_disk_version", outcome_of(&result));
                     if let Err(error) = result {
-                        tracing::debug!(version, %error, "cannot record the disk version; the next one replaces it");
+                        tracing::debug!(version, %error, "cannot record the disk version; the next update supersedes it");
                     }
                 }
                 Call::ReadConfiguration { group } => {

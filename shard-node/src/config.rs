@@ -28,7 +28,7 @@ pub struct ShardNodeConfig {
     pub cluster_id: String,
     /// Address for clients, routers and peers. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// Address that the node announces to others. Default: `listen`.
+    /// Address that the node advertises to the rest of the cluster. Default: `listen`.
     pub advertise: Option<String>,
     /// Allows unencrypted connections on an address that other machines can reach.
     pub insecure_listen: bool,
@@ -50,7 +50,7 @@ pub struct ShardNodeConfig {
     pub times: TimesConfig,
     /// Limits for replicas with slow disks.
     pub slow_replicas: SlowReplicasConfig,
-    /// Limits on connections, and the timeout for dead ones.
+    /// Connection limits, and the timeout that detects dead connections.
     pub connections: ConnectionsConfig,
     /// Authentication. It has its own section in the configuration file.
     #[serde(skip)]
@@ -98,26 +98,28 @@ pub struct SlowReplicasConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TimesConfig {
-    /// Deadline of a request that has none.
+    /// Deadline for requests that do not specify one.
     #[serde(with = "duration")]
     pub default_deadline: Duration,
     /// Interval between ticks. Use at most a quarter of the shortest heartbeat interval.
     #[serde(with = "duration")]
     pub tick: Duration,
-    /// An fsync that takes longer makes the disk unhealthy. The node then renews no lease until the fsync returns.
+    /// An fsync that takes longer than this marks the disk unhealthy. The node then renews no lease until the fsync
+    /// returns.
     #[serde(with = "duration")]
     pub sync_overdue: Duration,
     /// Deadline of one call to the metadata store.
     #[serde(with = "duration")]
     pub metadata_deadline: Duration,
-    /// Duration of the node's lease in the metadata store. Without renewal, the node then counts as dead.
+    /// Duration of the node's lease in the metadata store. The node counts as dead if it does not renew the lease
+    /// within this time.
     #[serde(with = "duration")]
     pub node_lease: Duration,
     /// Interval between placement checks on the node where placement is active.
     #[serde(with = "duration")]
     pub placement_check: Duration,
-    /// Minimum time between two failovers of one group. It doubles with each failover that follows within twice the
-    /// last pause. It does not apply if the primary's node has no lease in the metadata store.
+    /// Minimum pause between two failovers of one group. The pause doubles with each failover that follows within twice
+    /// the previous pause. No pause applies if the primary's node has no lease in the metadata store.
     #[serde(with = "duration")]
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
@@ -282,12 +284,12 @@ impl Validate for LimitsConfig {
 impl Validate for SlowReplicasConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         if self.remove_after.is_zero() {
-            let reason = "must be 1ms or more; with 0, one slow write would remove a replica";
+            let reason = "must be 1ms or more; with 0, one slow write would remove a replica from the in-sync set";
             return Err(invalid("slow_replicas.remove_after", reason));
         }
         if self.return_below > self.remove_above {
-            let reason =
-                "must not exceed slow_replicas.remove_above; otherwise a replica would return while it is slow";
+            let reason = "must not exceed slow_replicas.remove_above; otherwise a replica would rejoin the in-sync \
+                          set while it is slow";
             return Err(invalid("slow_replicas.return_below", reason));
         }
         Ok(())

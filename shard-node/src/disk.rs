@@ -1,7 +1,7 @@
 //! Monitors the disk. A node must not renew its primary leases while an fsync hangs.
 //!
-//! [`DiskWatch`] times every batch that goes to the storage writer. If the disk was idle for 1 s, it writes and syncs a
-//! small file in the data directory. A disk that failed silently is thus noticed before the next write needs it.
+//! [`DiskWatch`] times every batch that goes to the storage writer. After the disk has been idle for 1 s, the watch
+//! writes and syncs a small file in the data directory. This detects a silent disk failure before the next write.
 
 use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, RangeIter, Reader, StorageError};
 use bytes::Bytes;
@@ -151,7 +151,7 @@ impl DiskWatch {
             .and_then(|mut file| file.write_all(&number.to_be_bytes()).and_then(|()| file.sync_data()));
         if let Err(error) = &result {
             let file = self.probe.display();
-            tracing::error!(%file, %error, "the disk probe failed; renewing no leases until one succeeds");
+            tracing::error!(%file, %error, "the disk probe failed; not renewing leases until a probe succeeds");
         }
         self.probe_failed.store(result.is_err(), Ordering::Relaxed);
         let mut seen = self.seen();

@@ -20,7 +20,7 @@ struct ResponseWaiter {
     labels: RequestLabels,
 }
 
-/// Connections of the node: transport, metadata store, clients, metrics and traces.
+/// Executes the node's outputs. Holds the handles to the transport, metadata store, clients, metrics and traces.
 pub(crate) struct Effects {
     transport: Transport,
     cluster: Arc<Cluster>,
@@ -31,7 +31,7 @@ pub(crate) struct Effects {
     traces: Traces,
 }
 
-/// Sends requests to other groups, if the node was given a client for that.
+/// Sends requests to other groups. The requests fail if the node has no `GroupClient`.
 pub(crate) struct GroupCaller {
     pub(crate) groups: Option<Arc<dyn GroupClient>>,
     /// Receives the responses.
@@ -97,7 +97,7 @@ impl Effects {
         self.requests.follow(map);
     }
 
-    /// The transport. Its queue lengths are exported as metrics.
+    /// Returns the transport, so that its queue lengths can be exported as metrics.
     pub(crate) fn transport(&self) -> &Transport {
         &self.transport
     }
@@ -184,7 +184,7 @@ impl Effects {
                     %group,
                     keyspace,
                     ?missing,
-                    "no majority of the voters answers; this replica serves no writes and no linearizable reads"
+                    "no majority of the voters answers; this replica rejects writes and linearizable reads"
                 );
             }
             Observation::MajorityChanged { group, .. } => {

@@ -25,7 +25,7 @@ pub struct CallId(pub u64);
 /// Everything that can happen to a node.
 #[derive(Debug)]
 pub enum Event {
-    /// Time has passed. Must come at least every quarter of the shortest heartbeat interval.
+    /// A timer tick. The interval between ticks must be at most a quarter of the shortest heartbeat interval.
     Tick {
         /// Whether the disk completed a sync recently and none is overdue. If false, the node renews no lease.
         disk_healthy: bool,
@@ -57,7 +57,7 @@ pub enum Event {
     Answered {
         /// Id of the request.
         call: CallId,
-        /// The answer, or why there is none.
+        /// The response, or the error.
         result: Result<Answered, RequestError>,
     },
     /// The disk version that the metadata store has recorded for this node. It arrives before the first map.
@@ -65,7 +65,7 @@ pub enum Event {
         /// The recorded version. 0 means none.
         recorded: u64,
     },
-    /// A cluster map: the newest one from a read, or one from a watch. The node ignores older maps.
+    /// A cluster map from a read or a watch of the metadata store. The node ignores maps older than its current map.
     Map(Arc<ClusterMap>),
     /// A group's configuration in the metadata store. It may be outdated or repeated.
     Configuration {
@@ -83,7 +83,7 @@ pub enum Event {
         /// Outcome of the compare-and-swap.
         outcome: CasOutcome,
     },
-    /// A node from an [`Output::ReadLease`] has no lease in the metadata store.
+    /// The node named in an [`Output::ReadLease`] has no lease in the metadata store.
     LeaseGone {
         /// The group of the replica that requested the check.
         group: GroupId,
@@ -100,11 +100,12 @@ pub enum Event {
     /// This node is about to stop. It transfers its primary roles, and leaves each in-sync set that has enough other
     /// members.
     Drain,
-    /// An operator starts the group from this replica, although no replica with the group's listed data is left.
+    /// An operator forces this replica to become primary, because all replicas with the data ids in the group's
+    /// configuration are lost.
     ForcePromotion {
         /// The group.
         group: GroupId,
-        /// The configuration whose members are known to be lost.
+        /// Version of the configuration whose members are known to be lost.
         checked: ConfigVersion,
     },
 }
@@ -128,9 +129,8 @@ pub enum Output {
         /// The response with its receipt, or an error.
         result: Result<Answered, RequestError>,
     },
-    /// Send a request to another group. The runner finds the primary, follows redirects and resends lost requests,
-    /// because every such request may be repeated. Exactly one [`Event::Answered`] follows, at the latest at the
-    /// deadline.
+    /// Send a request to another group. The node's environment finds the primary, follows redirects and retries lost
+    /// requests. These requests are idempotent. Exactly one [`Event::Answered`] follows, no later than the deadline.
     Call {
         /// Id of the request.
         call: CallId,
@@ -141,7 +141,7 @@ pub enum Output {
         /// How long the node waits for the response.
         deadline: Duration,
     },
-    /// Change a group's configuration in the metadata store. Ends with [`Event::CasOutcome`].
+    /// Change a group's configuration in the metadata store. The result arrives as [`Event::CasOutcome`].
     CompareAndSwap {
         /// The group.
         group: GroupId,
@@ -152,7 +152,7 @@ pub enum Output {
         /// The new configuration.
         proposal: GroupConfiguration,
     },
-    /// Read a group's configuration from the metadata store. Ends with [`Event::Configuration`].
+    /// Read a group's configuration from the metadata store. The result arrives as [`Event::Configuration`].
     ReadConfiguration {
         /// The group.
         group: GroupId,
@@ -169,7 +169,7 @@ pub enum Output {
         /// The version.
         version: u64,
     },
-    /// A fact for metrics and logs.
+    /// An event to record in metrics and logs.
     Observed(Observation),
     /// Stop the node at once. Its storage must not be used again.
     Fatal {
@@ -181,10 +181,10 @@ pub enum Output {
 /// Duration of each phase of a failover, as measured by the new primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailoverPhases {
-    /// From the old primary's last message until this replica first proposes itself: by a compare-and-swap, or in
-    /// `raft` and `paxos` by a request for votes.
+    /// From the old primary's last message until this replica first campaigns. It campaigns by a compare-and-swap, or
+    /// in `raft` and `paxos` by a request for votes.
     pub detect: Duration,
-    /// From that proposal to becoming primary.
+    /// From the start of the campaign until this replica becomes primary.
     pub fence: Duration,
     /// From becoming primary to the commit of all inherited entries and of the first entry in its own epoch.
     pub catch_up: Duration,
@@ -213,7 +213,7 @@ pub enum Observation {
         /// The new epoch.
         epoch: Epoch,
     },
-    /// In `raft` and `paxos`: a majority of the voters has stopped answering this replica, or answers again.
+    /// In `raft` and `paxos`: this replica lost or regained contact with a majority of the voters.
     MajorityChanged {
         /// The group.
         group: GroupId,
@@ -226,7 +226,7 @@ pub enum Observation {
         group: GroupId,
         /// The group's new epoch.
         epoch: Epoch,
-        /// The phases so far. The last one is not known yet.
+        /// Durations of the failover phases so far. `first_acknowledgement` is not known yet.
         phases: FailoverPhases,
     },
     /// The new primary acknowledged its first client write after a failover.
@@ -328,19 +328,20 @@ pub enum Observation {
         /// True if the request failed with an error that tells the caller to retry. False if it was proposed again.
         timed_out: bool,
     },
-    /// This home group committed a transaction. Its primary reports it.
+    /// This home group committed a transaction. Only the group's primary reports this event.
     TransactionCommitted {
         /// The group.
         group: GroupId,
     },
-    /// This participant rejected a transaction, or this home group aborted it. The group's primary reports it.
+    /// This participant rejected a transaction, or this home group aborted it. Only the group's primary reports this
+    /// event.
     TransactionAborted {
         /// The group.
         group: GroupId,
         /// The cause.
         cause: AbortCause,
     },
-    /// This participant resolved a prepared transaction. Its primary reports it.
+    /// This participant resolved a prepared transaction. Only the group's primary reports this event.
     TransactionResolved {
         /// The group.
         group: GroupId,
@@ -348,7 +349,7 @@ pub enum Observation {
         took: Duration,
         /// Whether its writes took effect.
         committed: bool,
-        /// Whether this primary found the decision without the coordinator.
+        /// Whether this primary asked the home group for the decision, instead of waiting for the coordinator.
         on_its_own: bool,
     },
     /// A participant received an abort for a committed transaction. This is always a bug.

@@ -4,8 +4,8 @@
 //! arrive meanwhile go into the next iteration. Requests that arrive together therefore share a log write, one message
 //! to each peer, and an fsync. The number of fsyncs does not grow with the number of groups.
 //!
-//! The services run on the same thread. The loop sleeps while they decode and submit requests, and wakes once for all
-//! of them.
+//! The services run on the same thread as the event loop. The loop sleeps while the services decode and submit
+//! requests, and wakes once for all these requests.
 
 use crate::disk::DiskWatch;
 use crate::effects::Effects;
@@ -24,7 +24,7 @@ use tokio::sync::{oneshot, watch};
 /// Maximum number of requests per iteration. Further requests wait for a later iteration, so that finished responses
 /// reach their clients first.
 const REQUESTS_PER_ITERATION: usize = 512;
-/// An iteration answers the finished reads after this number of requests.
+/// An iteration sends the responses of finished reads each time it has handled this many requests.
 const REQUESTS_PER_RELEASE: usize = 64;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
@@ -32,7 +32,7 @@ const REFRESH_EVERY: Duration = Duration::from_secs(1);
 pub(crate) enum Inquiry {
     /// State of the node and its replicas.
     Status(oneshot::Sender<(NodeStatus, Vec<GroupStatus>)>),
-    /// Lowest and highest replicated time of its groups, in milliseconds.
+    /// Lowest and highest replicated time among the node's groups, in milliseconds.
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
     /// Loss certificates stored on the node.
     Certificates(oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
@@ -131,7 +131,8 @@ impl EventLoop {
             // hundreds of reads.
             if unreleased >= REQUESTS_PER_RELEASE {
                 unreleased = 0;
-                // Later requests of this iteration must not get an earlier time than this release.
+                // Refresh `now`, so that later requests of this iteration do not see an earlier time than `release`
+                // did.
                 now = self.clock.now();
                 self.node.release(now, &mut self.outputs);
                 end = end.or(self.run_outputs());

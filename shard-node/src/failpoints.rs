@@ -1,7 +1,8 @@
 //! Faults that a node injects into itself, for tests: fsyncs that hang or fail, and wall clocks that jump.
 //!
-//! Failpoints are off unless the setting `failpoints` names a file. The node then logs a warning, because it must not
-//! hold data that matters. It reads the file every 10 ms. A fault lasts as long as its line is in the file:
+//! Failpoints are off unless the setting `failpoints` names a file. If it does, the node logs a warning, because such a
+//! node must not hold important data. The node reads the file every 10 ms. A fault lasts as long as its line is in the
+//! file:
 //!
 //! | line | fault |
 //! | --- | --- |
@@ -27,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 const READ_EVERY: Duration = Duration::from_millis(10);
 
-/// Effect on an fsync.
+/// The fault to inject into fsyncs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Sync {
     #[default]
@@ -56,11 +57,11 @@ pub(crate) struct Failpoints {
     state: Mutex<FailpointState>,
     changed: Condvar,
     clock_seconds: AtomicI64,
-    /// Number of invalid lines at the last read. The node logs an error when it changes.
+    /// Number of invalid lines at the last read of the file. The node logs an error when this number changes.
     refused: AtomicU64,
 }
 
-/// Polls the failpoint file. Dropping the watcher ends the fsync faults. A wall clock offset stays.
+/// Polls the failpoint file. Dropping the watcher ends the fsync faults, but does not reset the wall clock offset.
 pub(crate) struct FailpointWatcher {
     failpoints: Arc<Failpoints>,
     _task: AbortOnDropHandle<()>,
@@ -72,7 +73,8 @@ impl Failpoints {
         let file = setting?.to_owned();
         tracing::warn!(
             file = %file.display(),
-            "failpoints are enabled: this node injects the faults in the file; never use it with data that matters"
+            "failpoints are enabled: this node injects the faults listed in the file; never use it with \
+             production data"
         );
         let failpoints = Arc::new(Self {
             file,
@@ -150,7 +152,7 @@ impl Failpoints {
         }
     }
 
-    /// Wraps the callback of the storage writer, to delay or fail its fsyncs. It runs on the writer's thread.
+    /// Wraps the callback of the storage writer, to delay or fail its fsyncs. The wrapper runs on the writer's thread.
     pub(crate) fn before(self: &Arc<Self>, notify: Notifier) -> Notifier {
         let failpoints = self.clone();
         Arc::new(move |done: BatchDone| notify(failpoints.inject(done)))
@@ -259,7 +261,7 @@ mod tests {
         std::fs::read_to_string(file.with_extension("seen")).unwrap()
     }
 
-    /// Writes the file and reads it at once.
+    /// Writes the failpoint file and reloads it immediately.
     fn set(failpoints: &Failpoints, lines: &str) {
         std::fs::write(&failpoints.file, lines).unwrap();
         failpoints.read(false);

@@ -1,12 +1,12 @@
 //! The inbox: bounded queues of events that wait for the event loop, one for each kind of sender.
 //!
-//! The inbox accepts or rejects a request at once. If the queue is full or too many requests are unanswered, it returns
-//! [`RequestError::Overloaded`] without work for the event loop.
+//! The inbox accepts or rejects a request immediately. If the queue is full or too many requests are unanswered, it
+//! returns [`RequestError::Overloaded`] without involving the event loop.
 //!
-//! Messages from peers have their own limit, so that clients cannot starve replication. Above it, the inbox drops the
-//! oldest message. The replication protocol treats that as a loss on the network.
+//! Messages from peers have their own limit, so that clients cannot starve replication. Above that limit, the inbox
+//! drops the oldest message. The replication protocol treats the drop as network message loss.
 //!
-//! Completed operations and operator commands are never dropped. Their number is bounded by the operations in flight.
+//! The inbox never drops completion events or operator commands. Their number is bounded by the operations in flight.
 
 use crate::event::{Event, RequestId};
 use crate::event_loop::Inquiry;
@@ -47,7 +47,7 @@ pub(crate) struct FromPeer {
     pub(crate) traced: Vec<Traced>,
 }
 
-/// Everything except requests and messages from peers.
+/// An inbox item that is neither a request nor a peer message.
 pub(crate) enum Notice {
     /// An event that goes to the node unchanged.
     Event(Box<Event>),
@@ -68,7 +68,7 @@ pub(crate) struct Bounds {
     pub(crate) peer_messages: usize,
 }
 
-/// Everything that waits for one iteration. The event loop reuses it to keep its allocations.
+/// The queued input for one iteration of the event loop. The loop reuses the batch to avoid allocations.
 #[derive(Default)]
 pub(crate) struct InboxBatch {
     pub(crate) notices: Vec<Notice>,
@@ -87,8 +87,8 @@ impl InboxBatch {
         self.tick |= std::mem::take(&mut more.tick);
     }
 
-    /// Removes cancelled requests that still wait. It uses binary search, because a broken stream can cancel thousands
-    /// at once.
+    /// Removes cancelled requests from the queue. Uses binary search, because a broken stream can cancel thousands of
+    /// requests at once.
     pub(crate) fn drop_cancelled(&mut self) {
         if self.cancelled.is_empty() || self.requests.is_empty() {
             return;
@@ -105,7 +105,7 @@ impl InboxBatch {
     }
 }
 
-/// Requests rejected and messages dropped since the start because a queue was full.
+/// Counts of the requests rejected and the messages dropped because a queue was full, since the node started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shed {
     pub(crate) requests: u64,
@@ -228,8 +228,8 @@ impl Inbox {
         self.wake(self.queues());
     }
 
-    /// Waits for events and moves them into `into`. If the last iteration left requests, it does not wait. It only
-    /// yields once to the other tasks of this thread, then adds the new events.
+    /// Waits for events and moves them into `into`. If `into` still holds requests from the last iteration, this method
+    /// only yields once to the other tasks of this thread, then appends the new events.
     pub(crate) async fn take(&self, into: &mut InboxBatch) {
         if into.requests.is_empty() {
             self.wake.notified().await;

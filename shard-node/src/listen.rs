@@ -28,8 +28,8 @@ const SERVICES: &[&str] = &[
 /// Serves until `closing` is cancelled. Calls in flight then finish, and new ones are rejected. Returns an error if the
 /// server fails.
 ///
-/// The client API shares the port with the internal services. Only routers, coordinators and peers may call those, so
-/// they have their own authentication check.
+/// The client API shares the port with the internal services. Only routers, coordinators and peers may call the
+/// internal services, which therefore have their own authentication check.
 pub(crate) async fn serve(
     listener: TcpListener,
     acceptor: Option<Acceptor>,
@@ -75,7 +75,7 @@ pub(crate) async fn serve(
         .map_err(|error| format!("the gRPC server failed: {error}; restart the node"))
 }
 
-/// Waits until the server fails, and returns the reason. A server that was stopped never fails.
+/// Waits until the server fails, and returns the reason. Never returns if the server stopped cleanly.
 pub(crate) async fn failure(server: &mut AbortOnDropHandle<Result<(), String>>) -> String {
     match server.await {
         Ok(Ok(())) => std::future::pending().await,

@@ -5,7 +5,7 @@ use fulcrum_common::memory::{ByteSize, available};
 
 const MIB: u64 = 1024 * 1024;
 
-/// The smallest value of the setting that the storage engine works well with.
+/// The smallest value of the `memory` setting at which the storage engine works well.
 pub(crate) const MEMORY_MIN: ByteSize = ByteSize(32 * MIB);
 /// Default share of the available memory, as a divisor. Requests, logs, connections and the system's file cache need
 /// the rest.
@@ -14,9 +14,10 @@ const DEFAULT_SHARE: u64 = 4;
 /// Upper limit for applied state that is not written yet. A restart rebuilds this state from the log, so a higher limit
 /// would make restarts too slow.
 const APPLIED_STATE_MAX: u64 = 64 * MIB;
-/// Larger memtables would make writes wait for their flushes.
+/// Upper limit for the memtable size. Larger memtables would make writes wait for flushes.
 const MEMTABLE_MAX: u64 = 64 * MIB;
-/// Size limit of the journals, in memtables. The engine keeps a journal until its writes have been flushed.
+/// Size limit of the journals, as a multiple of the memtable size. The engine keeps a journal until its writes have
+/// been flushed.
 const MEMTABLES_A_JOURNAL: u64 = 8;
 
 /// Default of the setting `memory` for each of `nodes` nodes in this process.

@@ -1,8 +1,8 @@
 //! Placement service: decides which nodes hold and lead each group. It is active on one node at a time.
 //!
-//! The active node reads the metadata store, steps the placement core and applies the changes that it returns. It holds
-//! a leader key that ends with its lease. Every change is conditional on that key, so a node that lost the key without
-//! noticing cannot change anything. The other nodes only check that an active node exists.
+//! The active node reads the metadata store, steps the placement core and applies the changes that the core returns. It
+//! holds a leader key that expires with its node lease. Every change is conditional on that key, so a node that lost
+//! the key without noticing cannot change anything. The other nodes only check that an active node exists.
 //!
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
 //! The service requests transfers of the primary role in the same way as an operator.
@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Time for a primary to confirm that it starts the transfer.
+/// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Failed checks in a row after which the core treats the time in between as unobserved.
+/// Number of consecutive failed checks after which the core restarts its timers for nodes without a lease.
 const LOOKS_MISSED: u32 = 5;
 
 /// Runs placement on this node.
@@ -39,7 +39,7 @@ pub(crate) struct Placer {
 }
 
 impl Placer {
-    /// Checks at regular intervals until it is dropped.
+    /// Runs a placement check at regular intervals until the future is dropped.
     pub(crate) async fn run(mut self) {
         let backends = self.backends.clone();
         let gap_max = (self.every + self.deadline) * LOOKS_MISSED;
@@ -56,7 +56,8 @@ impl Placer {
                     self.act(&store, &backends, placement, leader, &view).await;
                 }
                 Ok(None) => acting = self.rest(),
-                // Without a view, placement changes nothing. The core notices a long gap between views.
+                // Without the cluster state, placement changes nothing. The core detects a long gap between successful
+                // reads.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the cluster state; placement pauses until the next check")
                 }
@@ -64,13 +65,13 @@ impl Placer {
         }
     }
 
-    /// Ends this node's active role, because another node is active or this node has no lease.
+    /// Deactivates placement on this node, because another node is active or this node has no lease.
     fn rest(&self) -> Option<Placement> {
         self.metrics.rest();
         None
     }
 
-    /// Returns the placement view if this node is active. Tries to become active if no node is.
+    /// Returns the cluster state if placement is active on this node. Tries to become the active node if there is none.
     async fn look(
         &self,
         store: &ClusterStore,
@@ -122,7 +123,7 @@ impl Placer {
         }
     }
 
-    /// Applies one change. A failure needs no retry here, because the next check sees what is missing.
+    /// Applies one change. A failure needs no retry here, because the next check finds that the change is still needed.
     async fn run_effect(&self, store: &ClusterStore, backends: &Backends, leader: Leader, effect: Effect) {
         match effect {
             Effect::Place {
@@ -141,7 +142,7 @@ impl Placer {
                 };
                 match self.within(store.replace_replicas(leader, &change)).await {
                     Ok(true) => self.metrics.changed(reason.name()),
-                    Ok(false) => tracing::debug!(%group, "replicas not changed: the group changed after it was read"),
+                    Ok(false) => tracing::debug!(%group, "skipped a replica change: the group changed concurrently"),
                     Err(error) => {
                         tracing::warn!(%group, %error, "cannot change the replicas of a group; the next check retries")
                     }
@@ -152,7 +153,7 @@ impl Placer {
                 match self.ask_for_hand_over(backends, group, from, to).await {
                     Ok(()) => self.metrics.changed("hand_over"),
                     Err(reason) => {
-                        tracing::warn!(%group, %from, %reason, "transfer not confirmed; the next check retries")
+                        tracing::warn!(%group, %from, %reason, "primary transfer not confirmed; retrying at the next check")
                     }
                 }
             }

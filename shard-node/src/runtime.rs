@@ -34,14 +34,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 const LEAVE_WITHIN: Duration = Duration::from_secs(1);
-/// Time to leave the in-sync sets. Each group needs an acknowledgement and one compare-and-swap.
+/// Timeout for leaving the in-sync sets. Each group needs an acknowledgement and one compare-and-swap.
 const LEAVE_SETS_WITHIN: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// How a node sends requests to groups on other nodes.
 pub(crate) enum Others {
-    /// The node finds them with its own cluster map.
+    /// The node locates the groups with its own cluster map.
     Found,
     /// The node uses the given client. With `None`, the node cannot reach other groups.
     Given(Option<Arc<dyn GroupClient>>),
@@ -129,7 +129,7 @@ impl NodeRuntime {
     }
 }
 
-/// Runs until the node stops. A requested shutdown is clean.
+/// Runs the node until it stops. Shuts it down cleanly if a shutdown is requested.
 async fn work(
     mut tasks: NodeTasks,
     event_loop: EventLoop,
@@ -150,7 +150,7 @@ async fn work(
     let (node, end) = tokio::select! {
         ended = event_loop.run() => ended,
         () = leave => return Ok(()),
-        // Without its server, the node is useless. It ends as in a crash, and its supervisor restarts it.
+        // The node cannot work without its gRPC server. The node ends as in a crash, and its supervisor restarts it.
         reason = failure(&mut tasks.server) => {
             tracing::error!(%reason, "the node is stopping because of a failure");
             return Err(reason);
@@ -174,7 +174,7 @@ async fn work(
 enum Holds {
     /// The node is primary of a group that has other in-sync replicas.
     Leads,
-    /// The node is in sync with other replicas. Their writes would wait for the node.
+    /// The node is in an in-sync set with other replicas. Writes to that group would wait for the node.
     Counted,
     Nothing,
 }
@@ -195,7 +195,7 @@ impl Holds {
 }
 
 /// Transfers every primary role that another replica can take, for at most `within`. Then waits up to 1 s until the
-/// node has left the in-sync sets. It stays in sets that have too few other members.
+/// node has left the in-sync sets. The node stays in sets that have too few other members.
 async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     inbox.event(Event::Drain);
     let mut holds = Holds::Leads;
@@ -222,20 +222,21 @@ async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
             "stopping while still the primary of some groups; their backups take over after the grace period"
         ),
         Holds::Counted => tracing::warn!(
-            "stopping while still in sync; writes to its groups stall until this node is removed from the in-sync set"
+            "stopping while still in the in-sync set; writes to this node's groups stall until it is removed from \
+             the set"
         ),
         Holds::Nothing => {}
     }
 }
 
-/// Waits up to 1 s until all requests are answered, then 20 ms until the responses are sent.
+/// Waits up to 1 s until all requests are answered, then another 20 ms so that the responses can be sent.
 async fn answer_all(inbox: &Inbox) {
     let answered = async {
         while inbox.outstanding() > 0 {
             tokio::time::sleep(DRAIN_CHECK_EVERY).await;
         }
     };
-    // Requests still unanswered by then fail when the connection closes.
+    // Requests that are unanswered after the timeout fail when the connection closes.
     let _ = tokio::time::timeout(ANSWER_WITHIN, answered).await;
     tokio::time::sleep(DRAIN_CHECK_EVERY).await;
 }

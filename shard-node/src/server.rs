@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 pub struct ShardNode;
 
 impl ShardNode {
-    /// Starts a node and returns once it listens. The metadata store may become reachable later. Only then does the
-    /// node know its groups.
+    /// Starts a node and returns once it listens. The metadata store need not be reachable yet. The node learns its
+    /// groups when it reaches the store.
     ///
     /// # Errors
     /// The setting, port or directory that cannot be used, and what to do about it.
@@ -56,7 +56,7 @@ impl ShardNode {
     /// Starts a node that uses `groups` for its requests to other groups.
     ///
     /// With `None`, the node still takes part in transactions across groups. It cannot resolve transactions that a
-    /// coordinator abandoned, and reads that find them fail.
+    /// coordinator abandoned, so reads that encounter their intents fail.
     ///
     /// # Errors
     /// As [`ShardNode::start`].
@@ -108,7 +108,7 @@ impl ShardNode {
     }
 }
 
-/// Signals to the node's thread.
+/// Shutdown and crash signals for the node's thread.
 #[derive(Clone, Default)]
 pub(crate) struct Orders {
     pub(crate) shutdown: CancellationToken,
@@ -122,7 +122,7 @@ pub(crate) struct Started {
     pub(crate) registry: Registry,
 }
 
-/// A started shard-node. Dropping it is a crash.
+/// A started shard-node. Dropping this handle crashes the node.
 pub struct RunningShardNode {
     node: NodeId,
     address: SocketAddr,
@@ -169,7 +169,7 @@ impl RunningShardNode {
     /// as clean.
     ///
     /// # Errors
-    /// Why the data is not clean.
+    /// The failure that prevented a clean shutdown.
     pub async fn shutdown(mut self) -> Result<(), String> {
         self.orders.shutdown.cancel();
         let end = self.ended().await;

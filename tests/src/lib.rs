@@ -9,6 +9,6 @@ pub mod invariants;
 pub mod planted;
 pub mod sim;
 
-/// The simulation allocates for every event. The system allocator is slow at this.
+/// The simulation allocates memory for every event, and mimalloc does that faster than the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

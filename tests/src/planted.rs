@@ -19,7 +19,7 @@ pub struct PlantedBug {
     /// A bug in the protocol core.
     #[cfg(feature = "planted-bugs")]
     pub core: Option<CoreBug>,
-    /// A bug in the node around the core.
+    /// A bug in the shard-node code outside the protocol core.
     #[cfg(feature = "planted-bugs")]
     pub node: Option<NodeBug>,
     /// A bug in the coordinators' core.
@@ -27,7 +27,7 @@ pub struct PlantedBug {
     pub coordinator: Option<CoordinatorBug>,
 }
 
-/// Bugs of the node that runs without transactions can find.
+/// Node bugs that a run can find without transactions.
 #[cfg(feature = "planted-bugs")]
 const NODE_BUGS: [NodeBug; 10] = [
     NodeBug::ReplyBeforeAcknowledged,
@@ -122,7 +122,7 @@ impl PlantedBug {
         self.coordinator.is_some() || self.node.is_some_and(|bug| PARTICIPANT_BUGS.contains(&bug))
     }
 
-    /// Returns the mode in which the bug can be found. `None` if the usual plans find it.
+    /// Returns the mode that is needed to find the bug, or `None` if the default plans find it.
     #[must_use]
     pub fn mode(self) -> Option<Mode> {
         match self.core? {
@@ -139,8 +139,8 @@ impl PlantedBug {
         }
     }
 
-    /// Returns why simulation may not find the bug in thousands of seeds, or `None` if it does find it.
-    /// Golden scripts and unit tests find these bugs: `cargo test -p fulcrum-replication --features planted-bugs`.
+    /// Returns why the simulation may miss the bug even in thousands of seeds, or `None` if the simulation finds it.
+    /// Golden scripts and unit tests find the missed bugs: `cargo test -p fulcrum-replication --features planted-bugs`.
     #[must_use]
     pub fn hidden_by(self) -> Option<&'static str> {
         if self.coordinator == Some(CoordinatorBug::NoHeartbeats) {

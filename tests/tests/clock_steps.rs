@@ -13,7 +13,7 @@ fn seeds(choice: PlanOptions, count: u64) {
     let one = |seed| {
         let mut plan = Plan::of(seed, choice);
         plan.clock_steps = true;
-        // As likely as all other faults together.
+        // Make wall clock jumps as likely as all other faults together.
         let steps = vec![Fault::WallJump; plan.faults.len().max(1)];
         plan.faults.extend(steps);
         run_plan(plan, PlantedBug::default(), false)

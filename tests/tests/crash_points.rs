@@ -1,5 +1,5 @@
-//! Runs the scripts in `testscripts/crash_points`. Each row of the table of crash points in `docs/transactions.md` must
-//! have at least one script, which starts with the name of the row.
+//! Runs the scripts in `testscripts/crash_points`. Each row of the crash point table in `docs/transactions.md` needs at
+//! least one script. The script's file name starts with the name of the row.
 
 mod story;
 
@@ -17,7 +17,7 @@ fn crash_point_scripts_print_their_expected_output() {
     story::run_scripts("crash_points", |path, printed, world| {
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
         let of = row(name).to_uppercase();
-        // The groups' records at the time of the crash determine the row, not the name of the script.
+        // Derive the row from the groups' records at the time of the crash, instead of trusting the script's name.
         if !world.record.rows.keys().any(|hit| row(hit) == of) {
             return Err(format!("no crash at this crash point, only at {:?}", world.record.rows));
         }
@@ -32,8 +32,8 @@ fn crash_point_scripts_print_their_expected_output() {
 }
 
 /// Bugs that a single commit with a crash cannot reveal. They affect backups, reads, versions, old transactions,
-/// coalesced writes, conditions, several coordinators or reused ids. The simulation and the golden scripts of the core
-/// find them.
+/// coalesced writes, conditions, several coordinators or reused ids. The simulation and the core's golden scripts find
+/// these bugs.
 #[cfg(feature = "planted-bugs")]
 const NOT_OF_CRASHES: [&str; 14] = [
     "node CoalescedPastLocks",
@@ -52,7 +52,7 @@ const NOT_OF_CRASHES: [&str; 14] = [
     "coordinator TrustFailedCondition",
 ];
 
-/// All other bugs of coordinators and participants must change the output of a script.
+/// Every other bug of coordinators and participants must change the output of at least one script.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn every_planted_bug_changes_the_output_of_a_script() {

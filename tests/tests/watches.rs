@@ -21,7 +21,7 @@ fn seeds(mode: Mode, profile: Profile, count: u64) {
     let one = |seed| {
         let mut plan = Plan::of(seed, choice);
         plan.watchers = 2;
-        // Every second seed never compacts its logs, so that watches receive all changes.
+        // Runs with even seeds never compact their logs, so that watches receive all changes.
         if keeps_its_logs(seed) {
             plan.options.retain_bytes = 64 * 1024 * 1024;
         }

@@ -1,7 +1,7 @@
 //! Downloads missing programs as Debian packages, without installing them.
 //!
-//! apt-get downloads a package and checks its signature. The package, its lists and its cache stay below `target`, so
-//! that this needs no root rights.
+//! apt-get downloads a package and checks its signature. The package, the package lists and the apt cache stay below
+//! `target`, so the download needs no root privileges.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -82,7 +82,7 @@ mod tests {
         program: "usr/bin/etcd",
     };
 
-    /// Writes a shell script that replaces a program.
+    /// Writes a shell script that acts as a fake of the program `name`.
     fn script(folder: &Path, name: &str, lines: &str) -> PathBuf {
         let path = folder.join(name);
         std::fs::write(&path, format!("#!/bin/sh\nset -eu\n{lines}\n")).unwrap();

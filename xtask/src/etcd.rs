@@ -1,8 +1,8 @@
 //! Finds or downloads etcd for tests and clusters.
 //!
-//! If the system has no etcd, Debian's package is unpacked into `target/etcd` (`debian_fetch`), where the tests look for
-//! it. If the download fails, a CI run fails. Elsewhere the tests that need etcd are skipped, and the command reports
-//! that.
+//! If the system has no etcd, Debian's package is unpacked into `target/etcd` (`debian_fetch`), where the tests look
+//! for it. If the download fails, a CI run fails. Outside CI, the command skips the tests that need etcd and prints a
+//! notice.
 
 use std::path::{Path, PathBuf};
 
@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail};
 use crate::debian_fetch::{self, Package, Tools};
 use crate::process::on_path;
 
-/// The path of an etcd, or [`WITHOUT`].
+/// The environment variable that holds the path of etcd, or [`WITHOUT`].
 pub(crate) const VARIABLE: &str = "FULCRUM_ETCD";
-/// Skips the tests that need etcd.
+/// The value of `FULCRUM_ETCD` that skips the tests that need etcd.
 pub(crate) const WITHOUT: &str = "none";
 
 const PACKAGE: Package = Package {
@@ -45,7 +45,7 @@ pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
         return Ok(Etcd::There);
     }
     println!(
-        "etcd is missing: apt-get downloads Debian's package {} into {}, without installing it",
+        "etcd is missing: downloading Debian's package {} into {} with apt-get, without installing it",
         PACKAGE.name,
         folder.display()
     );
@@ -55,7 +55,7 @@ pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
     )
 }
 
-/// Looks in the same places as the tests.
+/// Finds etcd, searching the same places as the tests do.
 fn find(root: &Path) -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(VARIABLE) {
         return Some(PathBuf::from(named));
@@ -82,7 +82,7 @@ fn judge(fetched: Result<()>, is_ci: bool) -> Result<Etcd> {
     match fetched {
         Ok(()) => Ok(Etcd::There),
         Err(error) if is_ci => Err(error.context(format!(
-            "etcd is missing, and CI does not skip its tests: install it, or set {VARIABLE} to its path"
+            "etcd is missing, and CI requires the etcd tests: install it, or set {VARIABLE} to its path"
         ))),
         Err(error) => Ok(Etcd::LeftOut(format!("{error:#}"))),
     }

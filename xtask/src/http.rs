@@ -33,7 +33,7 @@ pub(crate) fn get(address: &str, path: &str, within: Duration, max_bytes: u64) -
     let mut stream = TcpStream::connect_timeout(&address, within)?;
     stream.set_read_timeout(Some(within))?;
     stream.set_write_timeout(Some(within))?;
-    // One write: a server may respond and close the connection after the first line.
+    // Send the request in one write, because a server may respond and close the connection after the first line.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes())?;
     let mut response = String::new();

@@ -114,7 +114,7 @@ fn up(yes: bool) -> Result<u8> {
         return Ok(CANNOT);
     }
     if !built {
-        println!("this builds Kubernetes in target/k8s first. It takes 30 minutes and 5 GB, once");
+        println!("Kubernetes must first be built in target/k8s. This one-time build takes 30 minutes and 5 GB");
     }
     println!(
         "this creates 3 containers with extended privileges, a network, volumes and images in docker, all named \
@@ -187,7 +187,7 @@ fn command_line_tool() -> Result<PathBuf> {
     let target = root().join("target");
     let built = ["release", "debug"].map(|profile| target.join(profile).join("fulcrum"));
     let found = built.iter().find(|path: &&PathBuf| Path::is_file(path)).cloned();
-    found.context("the load needs the program `fulcrum`, which is missing; run `cargo build --release -p fulcrum-cli`")
+    found.context("the workload needs the missing `fulcrum` binary; run `cargo build --release -p fulcrum-cli`")
 }
 
 #[cfg(test)]

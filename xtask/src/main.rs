@@ -42,8 +42,8 @@ use clap::{Args, Parser, Subcommand};
     name = "cargo xtask",
     bin_name = "cargo xtask",
     after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
-                  It also runs `deploy check` and `interop` if their tools are installed.\n\
-                  Exit code: that of the first failed step, 130 after Ctrl-C."
+                  `.ci/run` also runs `deploy check` and `interop` if their tools are installed.\n\
+                  Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]
 struct Cli {
     #[command(subcommand)]

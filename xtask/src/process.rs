@@ -48,7 +48,7 @@ fn on_signal(number: i32) {
     if state.groups.is_empty() {
         std::process::exit(i32::from(exit_code_of_signal(number)));
     }
-    // Not SIGINT: processes that a shell starts in the background ignore it.
+    // Send SIGTERM instead of SIGINT, because processes that a shell starts in the background ignore SIGINT.
     let signal = if again { Signal::KILL } else { Signal::TERM };
     for group in &state.groups {
         // An error means that the group has already ended.
@@ -92,10 +92,10 @@ pub(crate) fn run_observed(command: &mut Command, mut observe: impl FnMut(&str))
     if let Some(stdout) = child.stdout.take() {
         let mut ours = std::io::stdout().lock();
         for line in BufReader::new(stdout).split(b'\n') {
-            let line = line.context("cannot read the output of a child")?;
+            let line = line.context("cannot read the output of a child process")?;
             ours.write_all(&line)
                 .and_then(|()| ours.write_all(b"\n"))
-                .context("cannot print the output of a child")?;
+                .context("cannot print the output of a child process")?;
             observe(&String::from_utf8_lossy(&line));
         }
     }
@@ -135,7 +135,8 @@ fn finish(child: &mut Child) -> Result<u8> {
     Ok(exit_code(status.context("cannot wait for a child")?))
 }
 
-/// Forgets the group of an ended child. After a signal, this kills the rest of the group.
+/// Unregisters the process group of an exited child. If this process has received a signal, also kills the rest of the
+/// group.
 fn leave_group(group: Option<Pid>) {
     let mut state = state();
     state.groups.retain(|one| Some(*one) != group);
@@ -165,7 +166,7 @@ impl Background {
         Ok(self
             .child
             .try_wait()
-            .context("cannot check whether a child has ended")?
+            .context("cannot check whether a child process has exited")?
             .map(exit_code))
     }
 
@@ -180,7 +181,7 @@ impl Drop for Background {
         let group = group_of(&self.child);
         if let (Ok(None), Some(group)) = (self.child.try_wait(), group) {
             let _ = kill_process_group(group, Signal::KILL);
-            // Removes the zombie.
+            // Reap the killed child.
             let _ = self.child.wait();
         }
         leave_group(group);

@@ -1,4 +1,4 @@
-//! Runs the steps of a command and prints a heading and the duration of each, and a table at the end.
+//! Runs the steps of a command. Prints a heading and the duration for each step, and a summary table at the end.
 //!
 //! After a failed step the next one still runs, so that one run shows all failures. An interruption stops the command.
 

@@ -1,4 +1,4 @@
-//! The commands `test`, `verify`, `tidy` and `fix`, and those that run another program of the workspace.
+//! The commands `test`, `verify`, `tidy` and `fix`, and the commands that run another program of the workspace.
 
 use std::process::Command;
 
@@ -44,8 +44,8 @@ pub(crate) const BENCH: Binary = Binary {
     features: &[],
 };
 
-/// One build serves all steps of `cargo xtask test`. It contains the planted bugs, which are inactive until a test
-/// selects one.
+/// Cargo arguments for the single build that all steps of `cargo xtask test` share. The build contains the planted
+/// bugs, which are inactive until a test selects one.
 const ALL_TESTS: [&str; 5] = [
     "test",
     "--workspace",
@@ -86,10 +86,10 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     })?;
     let simulations = ["", "--mode raft ", "--mode paxos ", "--transactions "];
     let simulations = simulations.map(|kind| (SIM, format!("{kind}--seeds {seeds}")));
-    // More seeds add nothing to the conformance suite, because the simulations run the same checks.
+    // The conformance suite needs only 10 seeds, because the simulations run the same checks.
     let others = [(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())];
     for (binary, flags) in simulations.into_iter().chain(others) {
-        // `cargo run` would compile the program and its dependencies again, with other features.
+        // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
         let mut program = Command::new(target().join("debug").join(binary.name));
         report.step(&format!("{} {flags}", binary.name), || {
             process::run(program.args(flags.split(' ')))
@@ -97,7 +97,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     }
     let code = report.finish();
     if let Some(reason) = left_out {
-        println!("NOT RUN: the tests that need etcd. They count as passed ({reason})");
+        println!("NOT RUN: the tests that need etcd. The totals count them as passed ({reason})");
     }
     println!(
         "{} passed, {} failed, {} ignored",

@@ -36,7 +36,7 @@ pub(crate) fn remove_folder(folder: &Path) -> Result<()> {
     }
 }
 
-/// Runs the same `cargo` that started this program, in the root of the workspace.
+/// Returns a command for the same `cargo` that started this program. The command runs in the root of the workspace.
 ///
 /// Cargo sets variables that describe the package `xtask`. This function removes them, because the build script of
 /// `ring` watches them. Otherwise, every build by `xtask` would recompile `ring` and all crates that use it.
@@ -53,8 +53,8 @@ fn describes_package(name: &str) -> bool {
     name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
 }
 
-/// Packages that are always built together. The packages of a build determine the features of its dependencies: with
-/// other packages, cargo would compile most dependencies again.
+/// Packages that are always built together. Cargo derives dependency features from the set of packages in a build, so a
+/// different set would recompile most dependencies.
 const BUILT_TOGETHER: [&str; 3] = ["fulcrum-services", "fulcrum-cli", "fulcrum-chaos"];
 
 /// Builds all programs and returns their folder.
@@ -144,7 +144,7 @@ impl Metadata {
 mod tests {
     use super::*;
 
-    /// Cargo runs this test, so the variables are set.
+    /// Cargo runs this test, so the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables are set.
     #[test]
     fn cargo_does_not_inherit_the_variables_of_this_package() {
         let inherited = || std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy()));

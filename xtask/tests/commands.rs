@@ -1,4 +1,4 @@
-//! Runs `xtask` with a script in place of cargo, and checks its calls, exit codes and signals.
+//! Runs `xtask` with a fake cargo script, and checks the cargo calls, exit codes and signal handling.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;

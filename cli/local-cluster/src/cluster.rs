@@ -42,7 +42,7 @@ pub struct LocalCluster {
     _temporary: Option<TempDir>,
 }
 
-/// A node with its configuration, which stays while the node is down.
+/// A node and its configuration. The configuration is kept while the node is down.
 struct NodeSlot {
     config: ShardNodeConfig,
     running: Option<RunningShardNode>,

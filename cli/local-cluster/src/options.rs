@@ -78,7 +78,7 @@ impl MetricsPorts {
                 let port = u64::from(first.port()) + number;
                 let port = u16::try_from(port).map_err(|_| {
                     StartError::Config(format!(
-                        "too few ports follow {first} for the metrics of all nodes: use a lower port"
+                        "not enough ports above {first} for the metrics of all nodes: use a lower port"
                     ))
                 })?;
                 Ok(Some(SocketAddr::new(first.ip(), port)))

@@ -123,7 +123,7 @@ pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Re
         .files()
         .any(|(group, number, entry)| entry.name != file::name(group.id, number))
     {
-        // Do not open files under such names, because they can lie outside the backup.
+        // Stop before opening any file, because an invalid name can point outside the backup.
         let reason = "the manifest contains an invalid file name";
         problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
         return Err(problems);

@@ -28,8 +28,7 @@ pub const HEAD: usize = 8 + 8 + 4;
 pub const BLOCK_HEAD: usize = 1 + 4 + 4 + 4 + 4;
 /// The writer closes a block when its uncompressed records reach this many bytes.
 pub const BLOCK_BYTES: usize = 256 * 1024;
-/// Upper limit for the uncompressed records of a block. The record that reaches `BLOCK_BYTES` still belongs to the
-/// block.
+/// Maximum uncompressed size of a block's records. A block can exceed `BLOCK_BYTES` by its last record.
 const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + RECORD_HEAD + MAX_KEY_BYTES + MAX_VALUE_BYTES;
 const RECORD_HEAD: usize = 4 + 4 + 8;
 
@@ -46,7 +45,7 @@ pub enum Damage {
     #[error("the file contains data after its end block")]
     Long,
     /// The file does not start with [`MAGIC`].
-    #[error("the file header is not that of a backup data file")]
+    #[error("the file does not have a backup data file header")]
     Head,
     /// The file belongs to another group or has another number.
     #[error("this is file {number} of group {group}, stored under another file's name")]

@@ -147,7 +147,8 @@ impl KeyspaceSettings {
             groups: Some(groups.unwrap_or(self.groups)),
             default_level: Some(self.default_level.clone()),
             fsync: Some(self.fsync.clone()),
-            // The saved `min_in_sync` fits only the saved replication factor. With another factor, the default applies.
+            // The saved `min_in_sync` is valid only for the saved replication factor. With another factor, the default
+            // applies.
             min_in_sync: (replicas == self.replication_factor).then_some(self.min_in_sync),
             delimiter: self.delimiter.clone(),
             idempotency_retention: Some(self.idempotency_retention),

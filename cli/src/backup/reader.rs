@@ -94,7 +94,8 @@ impl DataFile {
         }
     }
 
-    /// Closes the file until the next read. A caller that reads many files side by side thus keeps none of them open.
+    /// Closes the file until the next read. A caller can then interleave reads of many files without keeping them all
+    /// open.
     pub fn rest(&mut self) {
         self.input.file = None;
     }

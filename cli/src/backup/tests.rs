@@ -236,7 +236,7 @@ fn files_outside_the_directory_are_rejected() {
         found[0].file == name && found[0].reason.contains("a symbolic link"),
         "{found:?}"
     );
-    // The manifest must not be a link either. A directory in its place is not opened.
+    // The check also rejects a manifest that is a symbolic link or a directory.
     fs::remove_file(&path).unwrap();
     fs::rename(&aside, &path).unwrap();
     fs::rename(folder.join(MANIFEST), &aside).unwrap();
@@ -346,7 +346,8 @@ fn missing_extra_and_swapped_files_are_detected() {
     assert!(check(&folder, |_| {}).is_ok());
 }
 
-/// Rewrites the manifest with a matching checksum, so that only differences from the data files remain to be detected.
+/// Rewrites the manifest and its checksum. The check can then fail only because the manifest does not match the data
+/// files.
 fn rewrite(folder: &Path, manifest: &Manifest) {
     let text = serde_json::to_vec(manifest).unwrap();
     fs::write(folder.join(MANIFEST), &text).unwrap();

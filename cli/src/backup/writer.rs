@@ -11,7 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Adds the path to an I/O error.
+/// Returns a closure that adds `path` to an I/O error.
 fn of(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
@@ -113,7 +113,7 @@ impl BackupWriter {
         sync_folder(parent.unwrap_or(Path::new("."))).map_err(|error| {
             let all = self.whole.display();
             let reason = format!(
-                "{error}; the backup in {all} is complete, but can lose its name in a power failure: run `sync`"
+                "{error}; the backup in {all} is complete, but a power failure can undo its rename: run `sync`"
             );
             io::Error::new(error.kind(), reason)
         })
@@ -163,9 +163,9 @@ fn sync_folder(path: &Path) -> io::Result<()> {
 pub struct GroupWriter {
     folder: PathBuf,
     group: u64,
-    /// Size in bytes at which a file is full.
+    /// The writer closes a file when it reaches this many bytes.
     file_bytes: u64,
-    /// Size of uncompressed records in bytes at which a block is full.
+    /// The writer closes a block when its uncompressed records reach this many bytes.
     block_bytes: usize,
     open: Option<DataFileWriter>,
     done: Vec<FileEntry>,

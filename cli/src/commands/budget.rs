@@ -33,15 +33,15 @@ pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
         print(&format!("\n{}\n", between(pauses)))?;
     }
     note(
-        "not included: message rounds, fsyncs and compare-and-swaps. \
-         The metric fulcrum_shard_node_failover_phase_seconds shows complete failovers. \
-         A stalled disk is detected after the node's times.sync_overdue",
+        "not included: network round trips, fsyncs and compare-and-swaps. The metric \
+         fulcrum_shard_node_failover_phase_seconds measures actual failovers. A stalled disk is detected after \
+         the node's times.sync_overdue",
     );
     Ok(Exit::Ok)
 }
 
-/// Returns the failover backoff of the nodes. If their settings differ, the longest values count. `None` if no node
-/// reported any.
+/// Returns the failover backoff that the nodes report, or `None` if no node reports one. If their settings differ,
+/// returns the longest values.
 fn pauses_of(status: &ClusterStatus) -> Option<FailoverPauses> {
     let reported = status.nodes.iter().filter_map(|node| node.failover_pauses);
     reported.reduce(FailoverPauses::or_longer)
@@ -52,7 +52,7 @@ fn has_pauses(keyspace: &KeyspaceInfo) -> bool {
     !keyspace.options.mode.is_voting()
 }
 
-/// Describes the additional wait when one failover of a group follows another.
+/// Describes the backoff between consecutive failovers of a group.
 fn between(pauses: Option<FailoverPauses>) -> String {
     match pauses {
         None => "no node reported its failover pauses (times.failover_pause)".to_owned(),
@@ -60,9 +60,9 @@ fn between(pauses: Option<FailoverPauses>) -> String {
             "a sync or async group can fail over again immediately (times.failover_pause is 0)".to_owned()
         }
         Some(pauses) => format!(
-            "a sync or async group waits for at least {} between two failovers; this pause doubles if failovers follow \
-             closely, up to {}.\n\
-             There is no pause if the primary's node has no lease (times.failover_pause, times.failover_pause_max)",
+            "a sync or async group waits at least {} between failovers; this pause doubles with each failover \
+             in quick succession, up to {}.\nThere is no pause if the primary's node has no lease \
+             (times.failover_pause, times.failover_pause_max)",
             span(pauses.first),
             span(pauses.longest)
         ),

@@ -23,7 +23,7 @@ const OPEN_TO_ALL: u32 = 0o644;
 const OWNER_ONLY: u32 = 0o600;
 const FOLDER_OF_OWNER: u32 = 0o700;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Certificates are valid from one hour ago, because the clocks of other machines can be behind.
+/// Certificates are backdated by one hour, because the clocks of other machines can be behind.
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// Names and addresses of processes on this machine.
 const HERE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -74,7 +74,7 @@ struct CertificatePaths {
     client: (PathBuf, PathBuf),
 }
 
-/// Contents of these files in PEM format.
+/// PEM contents of the certificates and their private keys.
 struct CertificateTexts {
     ca: (String, String),
     service: (String, String),
@@ -105,7 +105,8 @@ impl CertificatePaths {
         let existing = files.iter().find(|(file, ..)| file.exists());
         if let Some((file, ..)) = existing.filter(|_| !force) {
             let what = format!("{} already exists", shown(file));
-            let why = "processes and clients that use these certificates would reject new ones; no file was written";
+            let why =
+                "processes and clients that use the existing certificates would reject new ones; no file was written";
             return Err(CliError::file(what, why).remedy("use another --dir, or --force to replace the certificates"));
         }
         if let Some(dir) = self.ca.0.parent() {

@@ -105,7 +105,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, args: &DevArgs) -> String 
     let router = cluster.router_address();
     let kept = match &args.data_dir {
         Some(path) => format!("data is kept in {}", path.display()),
-        None => "data is deleted at the end (keep it with --data-dir)".to_owned(),
+        None => "data is deleted on exit (keep it with --data-dir)".to_owned(),
     };
     let mut text = format!(
         "{}: 1 router and {} shard-nodes in this process; {kept}\n\n",

@@ -1,6 +1,7 @@
 //! `fulcrum export`: writes all records of a keyspace in key order to a file that `fulcrum import` can read.
 //!
-//! A regular file gets its name only when it is complete. [`crate::output_file`] describes devices, pipes and links.
+//! A regular file is renamed to its final name only when it is complete. [`crate::output_file`] describes how devices,
+//! pipes and links are written.
 
 use super::dev::StopSignals;
 use crate::args::ExportArgs;
@@ -52,10 +53,11 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// Completes on Ctrl-C or SIGTERM if the target has an unfinished file, which the caller must then drop.
+/// Returns a future that completes on Ctrl-C or SIGTERM if the export uses a temporary file. The caller must then drop
+/// the writer, which removes that file.
 ///
-/// Without such a file, the signals keep their default action. They then also end a process that is blocked on a full
-/// pipe.
+/// Without a temporary file, the signals keep their default action. They can then kill the process even while it is
+/// blocked on a full pipe.
 fn interrupted(writer: &ExportWriter) -> Result<impl Future<Output = ()> + use<>, CliError> {
     let has_unfinished = writer.file.as_ref().is_some_and(OutputFile::is_unfinished);
     let stopping = has_unfinished.then(StopSignals::listen).transpose()?;

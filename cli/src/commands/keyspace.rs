@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const LIST: &str = "fulcrum keyspace list";
-/// Interval between two checks whether a change is complete.
+/// Interval between checks for the completion of a keyspace change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a `fulcrum keyspace` subcommand.
@@ -28,7 +28,7 @@ pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult 
 
 async fn create(context: &Context, args: &KeyspaceCreateArgs) -> CommandResult {
     let spec = spec(args);
-    // Check the options here as well, to report contradictions without a cluster.
+    // Validate the options on the client too, so that conflicting options are reported without contacting the cluster.
     spec.resolve()
         .map_err(|error| CliError::usage(format!("invalid options for keyspace '{}'", args.name), error))?;
     let admin = context.client().await?.admin();
@@ -106,7 +106,7 @@ fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
     ];
     for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
         note(&format!(
-            "warning: {option} falls from {old} to {new}, so writes can have fewer copies"
+            "warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"
         ));
     }
     let (from, to) = (before.mode, after.mode);
@@ -129,7 +129,7 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
         match admin.show_keyspace(name).await {
             Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return Ok(keyspace),
             Err(dropped @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(dropped),
-            // Other options prove nothing, because this router can have an older cluster map.
+            // Keep polling even if the options differ, because this router can have a stale cluster map.
             Ok(_) | Err(_) => {}
         }
     }
@@ -141,8 +141,8 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
         duration::format(waited)
     );
     let reason = format!(
-        "unless another command has replaced it, the change waits for the metadata store or for replicas that are not in \
-         sync (see `fulcrum status {name}`)"
+        "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
+         it (see `fulcrum status {name}`)"
     );
     CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }
@@ -229,7 +229,7 @@ fn state(keyspace: &KeyspaceInfo) -> String {
     }
 }
 
-/// The options that `fulcrum keyspace alter` can change.
+/// Formats the options that `fulcrum keyspace alter` can change.
 fn changeable(options: &KeyspaceOptions) -> String {
     format!(
         "{}, {}, min_in_sync {}, default level {}",

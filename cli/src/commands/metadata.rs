@@ -7,7 +7,8 @@ use fulcrum_client::MetadataRepair;
 use serde_json::json;
 use std::time::Duration;
 
-/// Minimum deadline. A repair can need one transaction for each revision that the store is behind.
+/// Minimum deadline of a repair. A repair can need one metadata transaction for each revision that the restored store
+/// is missing.
 const DEADLINE: Duration = Duration::from_secs(600);
 
 /// Runs a `fulcrum metadata` subcommand.

@@ -1,5 +1,5 @@
-//! `fulcrum outcome`: looks up a write after its response was lost. A write that fails with exit code 5 prints the
-//! required options.
+//! `fulcrum outcome`: looks up a write whose response was lost. A write command that exits with code 5 (unknown
+//! outcome) prints the options to pass to this command.
 
 use crate::args::OutcomeArgs;
 use crate::context::{CommandResult, Context, print};

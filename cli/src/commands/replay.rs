@@ -1,4 +1,4 @@
-//! `fulcrum failover replay`: writes back what a failover lost, unless the key has been written since.
+//! `fulcrum failover replay`: reapplies the writes that a failover lost, except to keys that have been written since.
 
 use super::failover::number;
 use crate::args::ReplayArgs;
@@ -14,12 +14,12 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use std::time::Duration;
 
-/// Level of the reads that decide what to do with a key. They must see a state newer than the failover, which this
-/// bound ensures. The condition of the replayed write detects any writes that the read missed.
+/// Consistency level for reading a key before its replay. The staleness bound ensures that the read sees a state after
+/// the failover. The replayed write is conditional, so it detects any write that the read missed.
 const FRESH: Level = Level::Bounded(Duration::from_millis(100));
 /// Maximum number of keys processed concurrently.
 const AT_ONCE: usize = 32;
-/// Maximum number of keys listed for each result.
+/// Maximum number of keys listed for each kind of outcome.
 const NAMED: usize = 20;
 
 /// Results for all keys.
@@ -30,8 +30,7 @@ struct ReplayCounts {
     same: u64,
     written_since: Vec<LostKey>,
     absent: Vec<LostKey>,
-    /// Number of lost writes with expired outcome records. It is unknown whether they were retries of writes that
-    /// survived.
+    /// Number of lost writes whose outcome records have expired. Such a write may be a retry of a write that survived.
     undetermined: u64,
     failed: Vec<(LostKey, Error)>,
 }
@@ -53,7 +52,7 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     let tombstones = tombstones(client, &keyspace).await?;
     let keyspace = client.keyspace(&keyspace);
     let mut tally = ReplayCounts::default();
-    // Newest certificate first: its lost writes were made on top of the state that survived the older failovers.
+    // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
     for certificate in &certificates {
         let lost = lost_keys(certificate, args.never_acknowledged);
         let label = format!("{group} {} -> {}", certificate.old_epoch, certificate.new_epoch);
@@ -118,7 +117,7 @@ async fn of_group(
         .collect();
     if !unknown.is_empty() {
         note(&format!(
-            "the writes lost at the start of epoch {} are unknown until the old primary returns: start that node",
+            "writes lost in the failover to epoch {} are unknown until the old primary returns: start that node",
             unknown.join(", ")
         ));
     }
@@ -142,7 +141,7 @@ async fn tombstones(client: &Client, keyspace: &str) -> Result<Duration, CliErro
     Ok(found.map_or(Duration::ZERO, |found| found.options.tombstone_retention))
 }
 
-/// What is needed to process the keys of a certificate.
+/// The shared inputs for replaying the keys of one loss certificate.
 struct ReplayJob<'a> {
     client: &'a Client,
     keyspace: &'a Keyspace,
@@ -151,7 +150,8 @@ struct ReplayJob<'a> {
 }
 
 impl ReplayJob<'_> {
-    /// Processes a key. Also returns the number of its writes with expired outcome records.
+    /// Replays the lost writes of one key. Returns the outcome and the number of writes whose outcome records have
+    /// expired.
     async fn replay(&self, lost: &LostKey) -> (Result<KeyOutcome, Error>, u64) {
         let mut lost = lost.clone();
         let undetermined = match self.leave_out_retries(&mut lost).await {
@@ -161,8 +161,8 @@ impl ReplayJob<'_> {
         (self.settle(&lost).await, undetermined)
     }
 
-    /// Removes writes whose idempotency key is in the surviving history, because they were not lost. Returns the number
-    /// of writes with expired outcome records. Those are kept.
+    /// Removes from `lost` the writes whose idempotency key is in the surviving history, because another attempt
+    /// applied them. Keeps the writes whose outcome records have expired, and returns their number.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
         let mut undetermined = 0;
         let mut own: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());

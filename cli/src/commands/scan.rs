@@ -1,4 +1,4 @@
-//! `fulcrum scan`: prints keys in order. If there may be more, it prints a token to continue.
+//! `fulcrum scan`: prints keys in order. If more keys may follow, the command prints a resume token.
 
 use crate::args::ScanArgs;
 use crate::context::{CommandResult, Context, note, print};

@@ -138,7 +138,7 @@ fn node_state(node: &NodeStatus, leases_known: bool, paint: Paint) -> String {
 /// report.
 fn placement(status: &ClusterStatus, paint: Paint) -> String {
     let Some(placement) = &status.placement else {
-        return paint.yellow("\nthe metadata store does not respond, so under-replicated groups are unknown\n");
+        return paint.yellow("\nthe metadata store is not responding; cannot list under-replicated groups\n");
     };
     let mut lines = Vec::new();
     if !placement.under_replicated.is_empty() {
@@ -245,7 +245,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
     let missing: Vec<String> = group
         .replicas
         .iter()
-        // A voter stays listed while it is down.
+        // A voter stays in the in-sync set while it is down, so also check that the replica is reachable.
         .filter(|replica| !group.in_sync.contains(&replica.node) || !replica.reachable)
         .map(|replica| format!("{} {}", replica.node, doing(replica)))
         .collect();

@@ -38,7 +38,8 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-/// If the response is lost, the secret of the new token is lost too. Repeating the command cannot recover it.
+/// Builds the error for a failed token creation. If the response was lost, the new token's secret is lost too, and
+/// repeating the command cannot recover it.
 fn not_created(name: &str, error: &Error) -> CliError {
     let failure = CliError::client(format!("cannot create token '{name}'"), error);
     match failure.exit {

@@ -1,4 +1,4 @@
-//! `fulcrum watch`: prints changes, one per line. At the end, it prints a token to continue.
+//! `fulcrum watch`: prints changes, one per line. On exit, the command prints a watch token for resuming the watch.
 
 use super::dev::StopSignals;
 use crate::args::WatchArgs;
@@ -11,7 +11,7 @@ use fulcrum_client::{ChangeKind, Watch, WatchEvent, WatchEvents, WatchProgress, 
 use futures::TryStreamExt;
 use serde_json::{Map, Value, json};
 
-/// Minimum width of key and value in columns, even on a narrow terminal.
+/// Minimum number of terminal columns for the key and value, even on a narrow terminal.
 const VALUE_COLUMNS: usize = 16;
 
 /// Watches a keyspace.

@@ -1,4 +1,4 @@
-//! Output that all commands that write a key have in common.
+//! Output shared by all commands that write a key.
 
 use crate::context::{CommandResult, Context, SessionFile, note, print};
 use crate::exit::{CliError, Exit};
@@ -7,7 +7,8 @@ use fulcrum_client::{Error, WriteResult};
 use fulcrum_types::WriteOutcome;
 use serde_json::json;
 
-/// Prints the result of a write to the key `named`. Error messages use the verb, for example "put".
+/// Prints the result of a write. `named` describes the key, and `verb` names the operation in error messages, for
+/// example "put".
 pub(super) fn show(
     context: &Context,
     session: &SessionFile,

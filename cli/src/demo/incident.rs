@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time between the network partition and the crash of the node. In between, the node still answers clients. Writes
-/// that its `async` groups acknowledge in this time are lost.
+/// Time between the network partition and the crash of the node. During this time, the node still answers clients, and
+/// the writes that its `async` groups acknowledge are lost.
 const LAST_WORDS: Duration = Duration::from_millis(60);
-/// Maximum duration of the outage. It is longer than a failover without the metadata store takes.
+/// Maximum duration of the metadata store outage. It is longer than a `raft` failover, which does not need the store.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(4);
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum time after the load for the cluster to recover.
@@ -29,12 +29,13 @@ pub(super) struct Incident {
     pub(super) crashed_at: u64,
     /// Groups that the crashed node led, with their keyspaces.
     pub(super) led: BTreeMap<GroupId, String>,
-    /// How long the metadata store was down, from the crash on.
+    /// How long the metadata store stayed down after the crash.
     pub(super) outage: Duration,
     pub(super) restarted_at: Option<u64>,
 }
 
-/// Selects a node that leads groups of all keyspaces, and about as many groups as an average node.
+/// Selects the node to crash. Prefers a node that leads groups of all keyspaces and leads about the average number of
+/// groups.
 pub(super) fn choose_victim(status: &ClusterStatus) -> Option<(NodeId, BTreeMap<GroupId, String>)> {
     let mut led: BTreeMap<NodeId, BTreeMap<GroupId, String>> = BTreeMap::new();
     for group in &status.groups {
@@ -63,13 +64,13 @@ pub(super) struct CrashController<'a> {
     pub(super) progress: &'a ProgressDisplay,
     pub(super) began: u64,
     pub(super) duration: Duration,
-    /// Groups that acknowledge writes again.
+    /// Groups that have acknowledged a write since they lost their primary.
     pub(super) recovered: BTreeSet<GroupId>,
 }
 
 impl CrashController<'_> {
     pub(super) async fn run(mut self) -> Result<Incident, CliError> {
-        // The rest of the load must be long enough for all groups to recover.
+        // The crash comes after 30 % of the load, which leaves enough time for all groups to recover.
         let part = self.duration * 3 / 10;
         self.wait_until(self.began + nanos(part)).await;
         let mut incident = self.crash().await?;
@@ -80,7 +81,7 @@ impl CrashController<'_> {
         incident.outage = Duration::from_nanos(resumed_at - incident.crashed_at);
         self.story
             .beside(self.progress, self.seconds(resumed_at), "the metadata store is back")?;
-        // The node must not return before the failovers, because its replicas could then lead again.
+        // Restart the node only after the failovers. Otherwise its replicas could become primaries again.
         self.wait_for_recoveries(&incident, self.context.until).await?;
         incident.restarted_at = Some(now());
         self.restart(incident.victim).await?;
@@ -88,7 +89,7 @@ impl CrashController<'_> {
         Ok(incident)
     }
 
-    /// Waits until all groups that lost their primary acknowledge writes again, but not longer than `until`.
+    /// Waits until every group that lost its primary acknowledges writes again, or until the deadline `until`.
     async fn wait_for_recoveries(&mut self, incident: &Incident, until: u64) -> Result<(), CliError> {
         while now() < until && self.recovered.len() < incident.led.len() {
             self.tick().await;
@@ -183,7 +184,7 @@ pub(super) fn nanos(time: Duration) -> u64 {
 pub(super) struct RecoveredCluster {
     pub(super) status: ClusterStatus,
     pub(super) report: FailoverReport,
-    /// What is still missing if the cluster has not recovered in time.
+    /// The unmet recovery condition, if the cluster did not recover in time.
     pub(super) missing: Option<String>,
     pub(super) took: Duration,
 }

@@ -1,9 +1,9 @@
 //! Checks the responses that clients received against the guarantees of the store.
 //!
-//! The checkers rely on what clients observed, not on the store's own state. They only need to know which log entries
-//! survived a failover. If a group has a loss certificate, the certificate shows this. For other groups, an epoch is
-//! assumed to start at the lowest index that a client saw in it. Losses that this estimate misses are found by reading
-//! every key after recovery.
+//! The checkers rely on what clients observed, not on the store's own state. From the store, they need only the loss
+//! certificates, which show which log entries survived a failover. Without a certificate, the checkers assume that an
+//! epoch starts at the lowest index that a client saw in that epoch. The final read of every key finds the losses that
+//! this estimate misses.
 
 use super::incident::RecoveredCluster;
 use super::load::seen;
@@ -21,7 +21,7 @@ use fulcrum_types::{ClientId, Fsync, Level, Mode};
 use futures::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of violations that are described.
+/// Maximum number of violations that a check describes in detail.
 const SHOWN: usize = 3;
 
 /// Result of checking one guarantee.
@@ -31,9 +31,9 @@ pub(super) struct Check {
     /// What was checked, for example the number of operations.
     pub(super) judged: String,
     pub(super) violations: usize,
-    /// Descriptions of some violations, with the operations involved.
+    /// Descriptions of the first violations, with the operations involved.
     pub(super) shown: Vec<String>,
-    /// Parts that could not be decided. They count as a failed check.
+    /// Parts of the history for which the checker reached no verdict. Any such part fails the check.
     pub(super) undecided: Vec<String>,
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn final_reads(client: &Client, mode: Mode) -> Result<BTreeMap<
     let mut level = Level::Linearizable;
     if mode.may_lose_writes() {
         level = Level::Bounded(BOUND);
-        // No more writes arrive. After this pause, even a read that is stale by the full bound sees all writes.
+        // The load has ended. After this sleep, even a read that is stale by the full bound sees all writes.
         tokio::time::sleep(BOUND).await;
     }
     let mut finals = BTreeMap::new();

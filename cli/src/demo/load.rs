@@ -1,4 +1,4 @@
-//! The clients of the load. Each sends one request at a time and logs the response.
+//! The clients that generate the load. Each sends one request at a time and logs the response.
 //!
 //! Every client uses a session. If an `async` failover loses a session's history, the client gets a typed error and
 //! starts a new session. The log then continues under a new client id, so that the checkers treat it as another
@@ -35,7 +35,7 @@ pub(super) struct LoadContext {
     pub(super) recovery: Recovery,
 }
 
-/// Records when each group that lost its primary acknowledges its first write again.
+/// For each group that lost its primary, records the time of the first acknowledged write after the crash.
 #[derive(Default)]
 pub(super) struct Recovery {
     state: Mutex<RecoveryState>,
@@ -48,7 +48,7 @@ struct RecoveryState {
 }
 
 impl Recovery {
-    /// Announces that this node, which leads these groups, is about to crash.
+    /// Records that `node`, the primary of `groups`, is about to crash.
     pub(super) fn crashing(&self, node: NodeId, at: u64, groups: impl IntoIterator<Item = GroupId>) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.crashed = Some((node, at));
@@ -66,7 +66,8 @@ impl Recovery {
         }
     }
 
-    /// Returns the time from the crash to the first acknowledged write of each group. `None` if there was none yet.
+    /// Returns, for each group, the time from the crash to its first acknowledged write. The time is `None` if the
+    /// group has not acknowledged a write yet.
     pub(super) fn times(&self) -> BTreeMap<GroupId, Option<Duration>> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let crashed = state.crashed.map_or(0, |(_, at)| at);
@@ -95,7 +96,7 @@ pub(super) struct Sample {
     pub(super) error: Option<&'static str>,
 }
 
-/// What one client reports.
+/// The logs and measurements of one client.
 pub(super) struct ClientReport {
     pub(super) series: usize,
     /// One log for each session of the client.
@@ -164,7 +165,7 @@ pub(super) async fn client(
     report
 }
 
-/// Creates the key distribution. Popular keys are spread over the whole table, so that every group has some.
+/// Creates the key distribution. Hot keys are spread over the whole data set, so that every group has hot keys.
 pub(super) fn chooser(records: usize) -> Arc<KeyChooser> {
     Arc::new(KeyChooser::new(KeyDistribution::Zipfian, records as u64))
 }

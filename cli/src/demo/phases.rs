@@ -19,8 +19,8 @@ pub(super) const PHASES: [&str; 4] = ["detect", "fence", "catch_up", "first_ackn
 pub(super) struct FailoverPhases(BTreeMap<(NodeId, String, String), (f64, f64)>);
 
 impl FailoverPhases {
-    /// Reads the metrics of all nodes except one. A node that restarted must be left out, because its counters start at
-    /// zero again.
+    /// Reads the metrics of all nodes other than `except`. Exclude a node that has restarted, because its counters were
+    /// reset.
     pub(super) async fn scrape(cluster: &LocalCluster, except: Option<NodeId>) -> Self {
         let mut phases = FailoverPhases::default();
         for node in cluster.nodes().filter(|node| Some(*node) != except) {
@@ -34,7 +34,7 @@ impl FailoverPhases {
         phases
     }
 
-    /// Adds the metrics of a node.
+    /// Parses the metrics text of a node and adds its failover phase durations.
     pub(super) fn take(&mut self, node: NodeId, text: &str) {
         for line in text.lines() {
             let Some((kind, rest)) = line.strip_prefix(METRIC).and_then(|rest| rest.split_once('{')) else {
@@ -58,7 +58,7 @@ impl FailoverPhases {
         }
     }
 
-    /// Returns the mean duration of a phase over the failovers since `before`, and their number.
+    /// Returns the mean duration of a phase in the failovers since `before`, and the number of these failovers.
     pub(super) fn mean_since(&self, before: &FailoverPhases, keyspace: &str, phase: &str) -> Option<(Duration, u64)> {
         let (mut sum, mut number) = (0.0, 0.0);
         for (key, (now_sum, now_number)) in self.0.iter().filter(|((_, k, p), _)| k == keyspace && p == phase) {

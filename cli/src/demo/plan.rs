@@ -1,4 +1,4 @@
-//! Parameters of the demo: a keyspace for each mode, and clients that read it at some levels.
+//! Parameters of the demo: one keyspace per replication mode, and the consistency levels at which clients read it.
 
 use fulcrum_client::KeyspaceSpec;
 use fulcrum_types::{Level, Mode};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Deadline of a client's operation, including all retries.
 pub(super) const DEADLINE: Duration = Duration::from_secs(1);
-/// Operations that take longer count as unavailability, even if they succeed.
+/// An operation that takes longer than this counts as downtime, even if it succeeds.
 pub(super) const SLOW: Duration = Duration::from_millis(250);
 /// Period after the crash for which availability is reported separately.
 pub(super) const AFTERMATH: Duration = Duration::from_secs(5);
@@ -42,7 +42,8 @@ pub(super) struct Series {
     pub(super) level: Level,
 }
 
-/// Returns all rows of the table. In `raft`, the weaker levels work as in `sync`, so they have no rows there.
+/// Returns all rows of the results table. `raft` has only a linearizable row, because its weaker levels work as in
+/// `sync`.
 pub(super) fn all_series() -> Vec<Series> {
     let weaker = [Level::Bounded(BOUND), Level::Session, Level::Eventual];
     let of = |mode, levels: &[Level]| {

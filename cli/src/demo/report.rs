@@ -53,7 +53,7 @@ impl DemoResults {
         text
     }
 
-    /// Shows what the crash during the outage of the metadata store cost each keyspace.
+    /// Shows, for each keyspace, the impact of the node crash during the metadata store outage.
     fn crash(&self, paint: Paint) -> String {
         let mut table = by_mode("crash while the metadata store is down");
         let judged = |mode: Mode| self.judged.iter().find(|judged| judged.mode == mode);
@@ -174,7 +174,7 @@ impl DemoResults {
     }
 }
 
-/// Creates a table with a column for each mode. The names of the rows explain the values.
+/// Creates a table with one column per mode. `title` heads the first column, which holds the row labels.
 fn by_mode(title: &str) -> Table {
     let modes = MODES.map(|mode| (mode.name(), Align::Right));
     Table::new(&[&[(title, Align::Left)][..], &modes[..]].concat())

@@ -17,7 +17,7 @@ impl Window {
         Duration::from_nanos(self.to.saturating_sub(self.from))
     }
 
-    /// Returns the period after a crash. It ends early if the load does.
+    /// Returns the window of `AFTERMATH` after a crash, cut off at `until`, the end of the load.
     pub(super) fn after(crashed_at: u64, until: u64) -> Self {
         let end = crashed_at.saturating_add(super::incident::nanos(AFTERMATH));
         Window {
@@ -79,7 +79,7 @@ fn latencies<'a>(samples: impl Iterator<Item = &'a Sample>) -> Latencies {
 }
 
 impl Latencies {
-    /// Computes the statistics of these latencies in microseconds.
+    /// Computes the statistics of latencies that are given in microseconds.
     pub(super) fn of(mut micros: Vec<u64>) -> Self {
         micros.sort_unstable();
         let quantile = |percent: usize| {
@@ -97,8 +97,8 @@ impl Latencies {
 /// Share of the clients' time within the window that was not spent in operations that failed or took longer than
 /// [`SLOW`].
 ///
-/// The share of successful operations would look too good. A blocked client sends nothing else meanwhile, so a few
-/// failures would disappear among many fast responses.
+/// The share of successful operations would overstate availability. A blocked client sends no other requests, so many
+/// fast responses would hide a few long failures.
 fn availability(clients: &[&[Sample]], window: Window) -> f64 {
     let total = window.length().as_nanos() as f64 * clients.len() as f64;
     if total == 0.0 {

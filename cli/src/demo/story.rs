@@ -8,7 +8,7 @@ use crate::render::{Paint, wrap};
 
 /// Maximum width of a line. Longer lines are wrapped between words.
 pub(super) const COLUMNS: usize = 80;
-/// Number of columns before the subject of a step, and before the text of an event.
+/// Indentation, in columns, of a step's description and of an event's text.
 const MARGIN: usize = 14;
 
 /// Prints the narration of the demo.
@@ -26,13 +26,13 @@ impl Story {
         Story { json, verbose, paint }
     }
 
-    /// Prints the start of a step, with its number, name and subject.
+    /// Prints the heading of a step: its number, name and description.
     pub(super) fn step(&self, number: u32, name: &str, about: &str) -> Result<(), CliError> {
         let head = self.paint.bold(&format!("{number}/7 {name:<8}"));
         self.say(&wrap(&format!("{head}  {about}"), COLUMNS, MARGIN))
     }
 
-    /// Prints text as it is.
+    /// Prints text without wrapping or indentation.
     pub(super) fn say(&self, text: &str) -> Result<(), CliError> {
         if self.json {
             note(text);

@@ -1,8 +1,7 @@
 //! JSON Lines format: one JSON object per line.
 //!
-//! Text is in the fields `key` and `value`, other bytes are in `key_base64` and `value_base64`. A value that expires
-//! has `expires_at_ms`. If `value` is not a string but a number, an object or `null`, its JSON text is stored exactly
-//! as in the line.
+//! The fields `key` and `value` hold text. The fields `key_base64` and `value_base64` hold binary data. A value that
+//! expires has `expires_at_ms`. If `value` is a number, an object or `null`, its JSON text is stored verbatim.
 
 use super::KeyValueRecord;
 use crate::value::{from_base64, to_base64};

@@ -124,8 +124,8 @@ impl RecordReader {
     }
 }
 
-/// Reads at least three bytes unless the input is shorter. Detection then also works for a pipe that delivers its first
-/// bytes one by one.
+/// A reader whose `read` returns at least three bytes unless the input ends first. Format detection then works even on
+/// a pipe that delivers one byte at a time.
 struct FullReader<R>(R);
 
 impl<R: Read> Read for FullReader<R> {
@@ -144,7 +144,8 @@ impl<R: Read> Read for FullReader<R> {
     }
 }
 
-/// Returns whether a reader detects these first bytes as uncompressed tab-separated records.
+/// Returns whether `RecordReader` would detect input that starts with these bytes as uncompressed tab-separated
+/// records.
 pub(super) fn is_plain_tsv(start: &[u8]) -> bool {
     let marks = [&GZIP_MAGIC[..], BYTE_ORDER_MARK, UTF_16_MARKS[0], UTF_16_MARKS[1]];
     !marks.iter().any(|mark| start.starts_with(mark)) && sniff(start) == Format::Tsv

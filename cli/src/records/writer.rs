@@ -39,7 +39,8 @@ impl RecordWriter {
         self.line.clear();
         self.format.write(record, &mut self.line);
         self.line.push(b'\n');
-        // Readers detect the format from the first bytes. Escape the first byte if they would detect another format.
+        // Readers detect the format from the first bytes of the file. Escape the first byte if the file would not be
+        // detected as plain TSV.
         if !self.has_begun && self.format == Format::Tsv && !is_plain_tsv(&self.line) {
             tsv::escape_first(&mut self.line);
         }
@@ -50,7 +51,7 @@ impl RecordWriter {
         }
     }
 
-    /// Writes the remaining data. Without this call, the end of the file is missing.
+    /// Flushes the buffered data and ends the gzip stream, if any. Without this call, the file is truncated.
     pub fn finish(self) -> io::Result<()> {
         match self.sink {
             Sink::Plain(mut output) => output.flush(),

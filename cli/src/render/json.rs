@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// Largest integer that all programs read exactly. jq and JavaScript store numbers as 64-bit floats.
+/// Largest integer that every JSON parser reads exactly. jq and JavaScript store numbers as 64-bit floats.
 const EXACT_MAX: u64 = (1 << 53) - 1;
 
 fn is_exact(value: &Value) -> bool {
@@ -60,12 +60,12 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Whether the receipt belongs to a read. Only writes are acknowledged by replicas.
+/// Whether the receipt belongs to a read. Only the receipt of a write lists acknowledging replicas.
 fn is_read(receipt: &Receipt) -> bool {
     receipt.acknowledged_by.is_empty()
 }
 
-/// Returns a receipt as JSON, without the fields that have no meaning for this kind of request.
+/// Returns a receipt as JSON. Omits the replication fields for a read, and the staleness fields for a write.
 #[must_use]
 pub fn receipt_json(receipt: &Receipt) -> Value {
     let mut json = json!({

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-/// Width of a terminal that does not report its size.
+/// Width in columns that is assumed for a terminal that does not report its size.
 const USUAL_COLUMNS: usize = 80;
 
 /// Adds colours to text, or returns it unchanged if colours are off.

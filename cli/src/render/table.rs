@@ -45,7 +45,7 @@ impl Table {
         }
     }
 
-    /// Adds a row. Missing cells stay empty. Escape text from users with [`super::visible`] first.
+    /// Adds a row. Missing cells stay empty. The caller must escape user-supplied text with [`super::visible`].
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         let cells = cells.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " "));
         self.rows.push(Row::Cells(cells.collect()));

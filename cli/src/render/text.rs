@@ -1,4 +1,4 @@
-//! Formats stored bytes as text that cannot control a terminal.
+//! Escapes stored bytes for display, so that they cannot inject terminal control sequences.
 
 use std::fmt::Write;
 use unicode_width::UnicodeWidthChar;
@@ -38,7 +38,8 @@ fn escaped(bytes: &[u8], is_kept: fn(char) -> bool) -> String {
 /// Returns whether a character must be escaped: control characters from U+007F on, line separators, and characters that
 /// change the text direction.
 ///
-/// Lower control characters are not included. JSON escapes them in strings and uses line breaks between its elements.
+/// Control characters below U+0020 are not included. The JSON serializer already escapes them in strings, and its line
+/// breaks between elements must stay.
 pub(super) fn is_harmful(letter: char) -> bool {
     (letter.is_control() && letter >= '\u{7f}')
         || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

@@ -76,7 +76,7 @@ pub fn span(time: Duration) -> String {
     }
 }
 
-/// Formats a share as a percentage. It is rounded down, so that 100 % means all.
+/// Formats a fraction as a percentage. The result is rounded down, so only a fraction of 1 or more shows as 100 %.
 #[must_use]
 pub fn percent(share: f64) -> String {
     if share >= 1.0 {

@@ -62,7 +62,7 @@ impl KeyChooser {
         }
     }
 
-    /// Adds newly inserted records to the selection.
+    /// Extends the range of selectable records to `records`, after inserts.
     pub fn grow(&mut self, records: u64) {
         if records > self.records {
             self.records = records;

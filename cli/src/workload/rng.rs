@@ -22,7 +22,8 @@ impl Rng {
         Rng(seed)
     }
 
-    /// Creates an independent generator for each number, so that clients with the same seed send different requests.
+    /// Creates an independent generator for stream `number`, so that clients with the same seed send different
+    /// requests.
     #[must_use]
     pub const fn stream(seed: u64, number: u64) -> Self {
         Rng(mix(seed).wrapping_add(mix(number.wrapping_add(1))))
@@ -47,7 +48,7 @@ impl Rng {
         (self.next_u64() >> 11) as f64 * SCALE
     }
 
-    /// Returns printable bytes that hardly compress.
+    /// Returns `length` random printable bytes, which compress poorly.
     pub fn text(&mut self, length: usize) -> Vec<u8> {
         const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let mut text = Vec::with_capacity(length + 8);

@@ -1,5 +1,5 @@
-//! Tests backups of a bank with the real binary while transfers run. Each backup contains all the money, also after a
-//! restore into a cluster with other shard groups.
+//! Uses the real binary to back up bank accounts while transfers run. Each backup must contain the full total balance,
+//! even after a restore into a cluster with different shard groups.
 
 use crate::support::{DevProcess, text};
 use fulcrum_client::{Client, Config, Error};

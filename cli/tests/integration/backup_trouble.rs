@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 /// Generous, because test machines can be overloaded.
 const WITHIN: Duration = Duration::from_secs(30);
-/// Much shorter than the 60 s after which nodes drop an abandoned snapshot. It thus shows that the command released the
-/// snapshot.
+/// Time limit for the nodes to unpin a snapshot. Nodes drop an abandoned snapshot only after 60 s. An unpin within this
+/// shorter limit therefore proves that the command released the snapshot.
 const UNPINNED_WITHIN: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 const KEYS: u64 = 96;
@@ -199,12 +199,13 @@ fn killed(dev: &DevProcess, backup: &Path) {
         &["killed.partial", "remove it"],
     );
     fs::remove_dir_all(partial(backup)).unwrap();
-    // The nodes were not notified and keep the snapshot for now. The next backup does not have to wait for that.
+    // The killed command did not notify the nodes, so they still pin its snapshot. The next backup must succeed without
+    // waiting for the nodes to drop that snapshot.
     the_next_backup_succeeds(dev, backup);
 }
 
-/// Interrupts the client before the router has handled its request. The router then makes a cut for a disconnected
-/// client, and must release the cut.
+/// Interrupts the backup command before the router has handled its request. The router then makes a cut for a
+/// disconnected client and must release that cut.
 fn before_the_cut(dev: &DevProcess, backup: &Path) {
     dev.signal(Signal::STOP);
     let child = begin(&dev.router, &["backup", "create", &shown(backup)]);
@@ -289,8 +290,8 @@ fn first_key(dev: &DevProcess, keyspace: &str) {
     });
 }
 
-/// Runs `fulcrum backup create` in a shell after the commands `before`. With `unshared`, the shell has its own mount
-/// namespace.
+/// Runs the shell commands `before`, then `fulcrum backup create` in the same shell. With `unshared`, the shell has its
+/// own mount namespace.
 fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) -> Output {
     let script = format!("{before}\n\"$@\"; code=$?; ls -A \"$ROOM\"; exit $code");
     let mut command = match unshared {
@@ -317,13 +318,13 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     fs::create_dir(&room).unwrap();
     let backup = room.join("backup");
     // `ulimit -f` counts blocks of 512 or 1024 bytes, depending on the shell. Either limit is smaller than the data of
-    // any group. Without a handler, the signal for this limit ends the process.
+    // any group. Without a handler, SIGXFSZ would kill the process at this limit.
     let full = in_shell(&dev, false, "ulimit -f 32", &backup);
     reported(&full, 1, &["group-", ".data", "room", "was removed"]);
     assert_eq!(text(&full.stdout), "", "the directory is not empty");
     is_free(&dev);
 
-    // The data of a group never fits into 64 KiB. With 300 KiB, the disk is full at the third file.
+    // With 64 KiB, the disk is full within the first group's file. With 300 KiB, the disk is full at the third file.
     for size in ["64k", "300k"] {
         let small = format!("mount -t tmpfs -o size={size} none \"$ROOM\" || exit 77");
         let full = in_shell(&dev, true, &small, &backup);

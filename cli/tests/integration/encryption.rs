@@ -226,8 +226,8 @@ async fn routers_and_nodes_accept_clients_as_configured() {
             let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
             config.tls(tls.clone()).unwrap()
         };
-        // A client without a certificate needs a router. A client with one can connect directly to the nodes if
-        // `direct_clients` allows it, and otherwise uses a router.
+        // A client without a certificate must use a router. A client with a certificate connects directly to the nodes
+        // if `direct_clients` allows it, and otherwise uses a router.
         let client = Client::connect(to(&nameless)).await.unwrap();
         let made = client.admin().create_keyspace("k", KeyspaceSpec::default()).await;
         assert!(made.is_ok(), "{made:?}");
@@ -253,7 +253,7 @@ fn a_client_with_tls_sends_no_plain_text() {
         for mut caller in server.incoming().map_while(Result::ok) {
             let mut first = [0; 2];
             caller.read_exact(&mut first).unwrap();
-            // The start of an unencrypted HTTP/2 connection on the server side.
+            // Responds with an empty SETTINGS frame, like an unencrypted HTTP/2 server.
             caller.write_all(b"\0\0\0\x04\0\0\0\0\0").unwrap();
             let _ = hear.send(first);
         }

@@ -1,5 +1,5 @@
-//! Tests the real binary against a real cluster: typical user commands, output that scripts rely on, and a kill in
-//! between.
+//! Tests the real binary against a real cluster: typical user commands, output that scripts rely on, and a kill and
+//! restart of the cluster.
 
 use crate::support::{DevProcess, FULCRUM, START_WITHIN, fulcrum, text};
 use serde_json::Value;
@@ -165,7 +165,7 @@ impl WatchProcess {
         WatchProcess { child, lines }
     }
 
-    /// Returns the next line for this event.
+    /// Returns the next output line whose event type is `event`.
     fn next(&self, event: &str) -> Value {
         loop {
             let line = self

@@ -1,4 +1,4 @@
-//! Tests of the command `fulcrum`. They form one program, because each further program costs build time.
+//! Tests of the `fulcrum` command. They form one test binary, because each additional binary adds build time.
 
 mod backup;
 mod backup_trouble;

@@ -1,5 +1,5 @@
-//! Tests `fulcrum failover replay`. A failover loses acknowledged writes of an `async` keyspace, and the command writes
-//! back those that no newer write has replaced.
+//! Tests `fulcrum failover replay`. A failover loses acknowledged writes of an `async` keyspace. The command reapplies
+//! them, except to keys that have newer writes.
 
 use fulcrum_client::{Certificate, Client, Config, Keyspace, KeyspaceSpec};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
@@ -116,7 +116,7 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
         world.put(key, "old").await;
     }
     let primary = world.leader(None).await;
-    // Wait until the other replicas have these writes, before the primary is partitioned.
+    // Before the primary is partitioned, wait until the other replicas have the preceding writes.
     for _ in 0..TRIES {
         let status = world.client.admin().status(Some("carts")).await.unwrap();
         if status.groups[0].in_sync.len() == 3 {
@@ -143,8 +143,8 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
     assert!(certificate.acknowledged_lost >= 5, "{certificate:?}");
     assert_eq!(world.get("kept").await.as_deref(), Some("old"), "the write was lost");
 
-    // Without `--yes`, the result relies on bounded reads, which can miss the latest writes. Wait until these are older
-    // than the bound.
+    // Without `--yes`, the command only makes bounded-staleness reads, which can miss the latest writes. Wait until
+    // those writes are older than the staleness bound.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let shown = world.reported(&[]).await;
     assert_eq!(

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 /// Maximum number of requests that wait in the queue of a lane.
 const QUEUE: usize = 4096;
 
-/// The lanes of a pipeline. They end after the pipeline is dropped and all requests are answered.
+/// The lanes of a pipeline. Their tasks exit after the pipeline is dropped and all requests are answered.
 pub(super) struct Lanes {
     inner: Arc<ClientInner>,
     routers: mpsc::Sender<Box<QueuedRequest>>,
@@ -28,8 +28,8 @@ impl Lanes {
         }
     }
 
-    /// Returns the lane for a request. A smart client uses the lane of the shard-node that can serve the request, if it
-    /// knows one. All other requests use the lane of the routers.
+    /// Returns the lane for a request. A client from `Client::connect_smart` uses the lane of a shard-node that can
+    /// serve the request, if it knows such a node. All other requests use the router lane.
     pub(super) fn of(&self, op: &Op) -> mpsc::Sender<Box<QueuedRequest>> {
         let Some(node) = self.node_for(op) else {
             return self.routers.clone();

@@ -55,7 +55,7 @@ pub struct Pipeline {
     lanes: Arc<Lanes>,
 }
 
-/// Why a request has no response although its deadline has not passed.
+/// The error message for a request that ends without a response before its deadline.
 const ENDED: &str = "the pipeline's runtime has stopped";
 
 /// An encoded response. The task that awaits the response decodes it.

@@ -31,7 +31,7 @@ const BATCH: usize = 256;
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of messages buffered in the transport.
 const MESSAGES_AHEAD: usize = 4;
-/// Interval between checks of deadlines and pauses.
+/// Interval between checks for expired deadlines and for retries that are due.
 const SWEEP: Duration = Duration::from_millis(10);
 /// Time limit for the server to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -294,7 +294,8 @@ impl Runner {
     }
 
     fn rejected(&mut self, mut queued: Box<QueuedRequest>, error: RequestError) {
-        // The mode may just have changed. A router then reads at the new default level.
+        // After `IllegalLevel` from a shard-node, retry through a router. The keyspace's replication mode may just have
+        // changed, and a router reads at the new default level.
         let asks_router = matches!(
             (&self.target, &error),
             (LaneTarget::Node(..), RequestError::IllegalLevel { .. })
@@ -341,7 +342,7 @@ impl Runner {
         }
     }
 
-    /// Fails requests whose deadline has passed, and requeues requests whose pause is over.
+    /// Fails requests whose deadline has passed, and requeues requests whose retry is due.
     fn sweep(&mut self) {
         let now = Instant::now();
         let expired = |queued: &QueuedRequest| queued.until <= now;
@@ -377,7 +378,7 @@ fn retry_elsewhere(routers: &mpsc::Sender<Box<QueuedRequest>>, queued: Box<Queue
     tokio::spawn(async move {
         match tokio::time::timeout_at(queued.until, routers.reserve()).await {
             Ok(Ok(permit)) => permit.send(queued),
-            // The lane ends only with its runtime. The caller is notified when the request is dropped.
+            // The router lane closes only when its runtime stops. Dropping the request notifies the caller.
             Ok(Err(_)) => {}
             Err(_) => queued.expire(false),
         }
@@ -389,7 +390,7 @@ mod tests {
     use super::*;
     use crate::retry::FinalError;
 
-    /// The error of a write that waits for room in the router lane until its deadline.
+    /// Returns the error of a write whose deadline passes while it waits for room in the full router lane.
     async fn expired_write(earlier: AttemptError) -> FinalError {
         let (routers, _full) = mpsc::channel(1);
         let until = Instant::now() + Duration::from_millis(20);

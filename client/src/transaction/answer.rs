@@ -9,11 +9,11 @@ use std::time::Duration;
 /// A finished transaction with its statistics. Aborts are reported as errors instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionResult<T> {
-    /// The return value of the closure if the transaction committed. Otherwise the condition that did not hold. In that
-    /// case nothing was written, and running the transaction again does not help by itself.
+    /// The return value of the closure if the transaction committed, otherwise the condition that did not hold. After a
+    /// failed condition, nothing was written, and a retry fails too unless the key changes.
     pub outcome: Result<T, ConditionFailed>,
-    /// The version of each write, in the order in which the keys were first written. Also empty if the client learned
-    /// only from an outcome lookup that the transaction committed.
+    /// The version of each write, in the order in which the keys were first written. Empty if nothing was written, or
+    /// if the client learned of the commit only from an outcome lookup.
     pub versions: Vec<Version>,
     /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 2 in several groups. Also 0
     /// after an outcome lookup.

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 /// Time that is reserved for looking up the outcome of an unanswered commit. At most a quarter of the remaining time.
 const SETTLE_RESERVE: Duration = Duration::from_secs(1);
-/// Why a commit in a session stays unresolved when only an outcome lookup has confirmed it.
+/// The reason reported when an outcome lookup confirms a commit, but the session lacks the receipts of some groups.
 const RECEIPTS_MISSING: &str =
-    "it is committed, but the receipts of some groups are missing, so its session could read older data";
+    "the transaction is committed, but receipts from some groups are missing, so the session could read stale data";
 
 /// Why an attempt did not commit.
 pub(super) enum CommitError {
@@ -44,8 +44,8 @@ impl From<Error> for CommitError {
     }
 }
 
-/// Whether a new attempt may commit. An abort requested by a client counts too: only this client knows the id, so its
-/// own outcome lookup caused the abort.
+/// Whether a new attempt may commit after this error. This includes `AbortCause::Client`. Only this client knows the
+/// transaction id, so this client's own outcome lookup must have caused such an abort.
 fn may_commit_anew(error: &RequestError) -> bool {
     let for_us = matches!(
         error,
@@ -90,7 +90,8 @@ impl ClientInner {
                 return Err(unfinished.unknown(reason).into());
             }
         };
-        // A repeated commit returns the versions and all receipts, or the key whose condition did not hold.
+        // Send the commit again to get the details that the lookup lacks: the versions and all receipts, or the key
+        // whose condition did not hold.
         let has_more = match &decided {
             Ok(_) => true,
             Err(error) => failed_on_a_condition(error),

@@ -1,7 +1,8 @@
 //! Controls the attempts of a transaction: their ids, their age, the pauses between them, and when to give up.
 //!
-//! Every attempt has a new id, because an aborted id stays aborted forever. All attempts carry the first id as their
-//! priority. A retried transaction therefore becomes the oldest among its competitors and finally wins (wait-die).
+//! Every attempt has a new id, because an aborted id stays aborted forever. All attempts carry the first attempt's id
+//! as their priority. A retried transaction therefore eventually becomes the oldest of the conflicting transactions and
+//! wins (wait-die).
 
 use super::TransactionOptions;
 use super::answer::{ConditionFailed, PhaseTimes, TransactionResult};
@@ -84,8 +85,8 @@ impl AttemptController {
         self.refused = Some(error.clone());
     }
 
-    /// Adds context to a final error. If earlier attempts were aborted, the last abort explains more than an expired
-    /// deadline.
+    /// Replaces a deadline error with the last abort, if an earlier attempt was aborted. The abort explains the failure
+    /// better.
     pub(super) fn explained(&self, error: Error) -> Error {
         match (&error, &self.refused) {
             (Error::Request(RequestError::DeadlineExceeded), Some(last)) => self.gave_up(last.clone()),
@@ -122,7 +123,7 @@ impl AttemptController {
 fn cause_of(error: &RequestError) -> &'static str {
     match error {
         RequestError::Aborted { cause, .. } => cause.name(),
-        // The transaction was too old when it read.
+        // A read failed because the transaction was too old.
         RequestError::OutcomeExpired => fulcrum_types::AbortCause::Expired.name(),
         other => other.code(),
     }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 /// One attempt of a transaction, as passed to the closure. Its methods can be called concurrently.
 ///
-/// It must not outlive the future of the closure. Otherwise the transaction is not committed.
+/// This handle must not outlive the future of the closure. Otherwise the transaction is not committed.
 pub struct Transaction {
     attempt: Arc<Attempt>,
 }
@@ -241,8 +241,8 @@ impl AttemptContents {
         missing.into_iter().cloned().collect()
     }
 
-    /// Stores read results. Two concurrent reads of a key can return different values. The first one counts, and the
-    /// commit checks whether it is still valid.
+    /// Stores read results. Two concurrent reads of a key can return different values. The attempt keeps the first
+    /// value, and the commit validates it.
     fn take(&mut self, keys: Vec<NamedKey>, values: TransactionValues) {
         for (key, observed) in keys.into_iter().zip(values.observed) {
             self.reads.entry(key).or_insert(observed);
@@ -281,7 +281,7 @@ impl AttemptContents {
 /// Takes the reads and writes of a finished closure.
 ///
 /// # Errors
-/// Something still holds the transaction. Its further writes would be lost.
+/// A handle of the transaction outlived the closure. Later writes through that handle would be lost.
 pub(super) fn close(attempt: Arc<Attempt>) -> Result<FinishedAttempt, Error> {
     let Some(attempt) = Arc::into_inner(attempt) else {
         return Err(Error::Config {

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub struct UnfinishedTransaction {
     id: TransactionId,
     first_written: Option<NamedKey>,
-    /// Whether the key comes from the commit request itself, not from the caller.
+    /// Whether `first_written` was taken from the commit request. False if the caller supplied the key.
     verified: bool,
 }
 
@@ -88,7 +88,8 @@ pub struct TransactionLookUp {
 }
 
 impl Client {
-    /// Looks up the outcome of a transaction, given its id or the value in [`Error::UnknownTransaction`].
+    /// Looks up the outcome of a transaction, given its id or the `UnfinishedTransaction` in
+    /// [`Error::UnknownTransaction`].
     ///
     /// If only the id is known, all groups are asked. [`TransactionLookUp::first_written`] avoids this.
     pub fn transaction_outcome(&self, transaction: impl Into<UnfinishedTransaction>) -> TransactionLookUp {

@@ -60,8 +60,8 @@ use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Default maximum number of attempts. With pauses of up to 200 ms and wait-die, which lets the oldest transaction win,
-/// the deadline usually ends a transaction first.
+/// Default maximum number of attempts. The deadline usually expires first, because pauses last up to 200 ms and
+/// wait-die lets the oldest transaction win.
 const ATTEMPTS: u32 = 32;
 
 /// Runs transactions with common options. Created by [`Client::transactions`]. Clones are cheap.
@@ -91,8 +91,8 @@ impl Default for TransactionOptions {
 
 macro_rules! options {
     () => {
-        /// Runs the transaction in a session. Reads are not older than what the session has seen, and the session
-        /// observes all writes.
+        /// Runs the transaction in a session. Reads never return older data than the session has seen, and the session
+        /// records the transaction's writes.
         pub fn in_session(mut self, session: &Session) -> Self {
             self.options.session = Some(session.clone());
             self
@@ -149,9 +149,9 @@ impl Transactions {
     /// After the commit, the return value of the closure is in [`TransactionResult::outcome`]. If the closure returns an
     /// error, the transaction ends and nothing is sent.
     ///
-    /// Two reads of one attempt can come from different moments. Such an attempt is aborted, so act on what the closure
-    /// has read only after the commit. Transactions without writes and conditions take no locks. They commit if all
-    /// reads are valid at one moment.
+    /// Two reads of one attempt can see inconsistent states. The commit aborts such an attempt, so act on the values
+    /// read only after the commit succeeds. Transactions without writes and conditions take no locks. They commit if
+    /// all reads are valid at one moment.
     ///
     /// # Errors
     /// Returns the error of the closure. [`Error::GaveUp`] means that every attempt was aborted. After

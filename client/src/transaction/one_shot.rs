@@ -1,4 +1,4 @@
-//! Atomic writes to any keyspaces without previous reads.
+//! One-shot transactions: atomic writes to any keyspaces, without reading first.
 
 use super::answer::TransactionResult;
 use super::handle::Transaction;
@@ -58,7 +58,7 @@ impl Commit {
     options!();
 
     /// Sets the value of a key. The group of the first written key records the decision. If a key is written twice, the
-    /// last write counts.
+    /// last write wins.
     pub fn put(self, keyspace: &str, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         let value = value.into_bytes();
         self.step(keyspace, key, StepAction::Do(Mutation::Put { value, ttl: None }))

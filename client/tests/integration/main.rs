@@ -1,4 +1,5 @@
-//! Tests of the client library with simulated routers. They form one program, because each further program costs build time.
+//! Tests of the client library against fake routers. They form one test binary, because each additional binary costs
+//! build time.
 
 mod pipeline;
 mod promises;

@@ -92,7 +92,7 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
     let done = client
         .transaction(|t| {
             runs += 1;
-            // Another client changes the value after the first two reads.
+            // In the first two attempts, another client changes the value after the read.
             let (fake, disturb) = (fake.clone(), runs < 3);
             async move {
                 let balance: u64 = text(t.get("accounts", "anne").await?).parse().unwrap();
@@ -115,7 +115,8 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
     assert!(sent.iter().all(|commit| commit.priority == Priority(sent[0].id)));
 }
 
-/// The client was suspended while the groups' time advanced. Its next attempt must start with a current time.
+/// Simulates a client that was suspended while replicated time advanced. Its next attempt must start with a current
+/// time.
 #[tokio::test]
 async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     let (fake, client) = connected().await;
@@ -407,7 +408,8 @@ async fn an_abort_is_certain_even_after_lost_responses() {
 #[tokio::test]
 async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     let (fake, client) = connected().await;
-    // A quarter of the deadline is kept for looking up the outcome. That must suffice on a busy machine.
+    // The client reserves a quarter of the deadline for the outcome lookup. The deadline is long so that this quarter
+    // suffices on a busy machine.
     let deadline = SHORT * 5;
     let in_time = client.transactions().within(deadline);
     fake.react([Reaction::Hang]);
@@ -421,7 +423,7 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     assert!(look_ups[0].settle);
     assert_eq!(look_ups[0].first_written.as_ref().unwrap().keyspace, "accounts");
 
-    // The failed condition is returned in the same way.
+    // After an unanswered commit, the client also recovers a failed condition.
     fake.react([Reaction::Hang]);
     let done = client
         .commit()
@@ -447,7 +449,8 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     );
 }
 
-/// A lookup returns only the receipt of the home group. A session must not claim to have seen the other groups.
+/// An outcome lookup returns only the receipt of the home group. The session then lacks the positions of the other
+/// groups, so the outcome must stay unknown.
 #[tokio::test]
 async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     let (fake, client) = connected().await;

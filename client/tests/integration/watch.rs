@@ -33,7 +33,7 @@ fn start(position: WatchPosition) -> v1::WatchResponse {
     }
 }
 
-/// A message with `puts` changes of one log entry and the position after them.
+/// Builds a watch response with `puts` changes from one log entry. Its position follows the last change.
 fn reported(index: u64, puts: u32) -> v1::WatchResponse {
     let put = |ordinal| Change {
         position: at(index),

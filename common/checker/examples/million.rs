@@ -100,8 +100,8 @@ fn atomic_history() -> History {
     History::merge(logs)
 }
 
-/// Cumulative shares of the keys. The distribution is slightly more skewed than that of YCSB, which makes the busiest
-/// key busier.
+/// Returns the cumulative Zipf probabilities of the keys. The distribution is slightly more skewed than that of YCSB,
+/// so the hottest key gets more operations.
 fn zipf() -> Vec<f64> {
     let mut sum = 0.0;
     let mut sums = Vec::with_capacity(KEYS);

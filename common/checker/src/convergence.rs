@@ -1,7 +1,7 @@
 //! Checks that replicas of a group hold the same data after they have applied the same entries.
 //!
-//! This holds because the state machine is deterministic, and because replicas install snapshots completely or not at
-//! all.
+//! The replicas agree because the state machine is deterministic, and because replicas install snapshots completely or
+//! not at all.
 
 use crate::violation::Violation;
 use fulcrum_types::{GroupId, Index, NodeId};
@@ -20,8 +20,8 @@ pub struct ReplicaState {
     pub checksum: u64,
 }
 
-/// Compares states from one surviving history. The states may have been recorded at different times. Replicas with
-/// equal applied indices must have equal checksums.
+/// Checks that replicas with equal applied indices have equal checksums. All states must belong to the group's
+/// surviving log, but may have been recorded at different times.
 #[must_use]
 pub fn check(states: &[ReplicaState]) -> Vec<Violation> {
     let mut first: BTreeMap<(GroupId, Index), &ReplicaState> = BTreeMap::new();

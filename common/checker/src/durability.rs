@@ -2,8 +2,8 @@
 //!
 //! A keyspace must not lose acknowledged writes, unless it is `async`. A failover of an `async` keyspace may lose
 //! writes that were not replicated yet, but must report them. A write is *lost* if it was acknowledged and its entry is
-//! not in the surviving log of its group ([`SurvivingLog`]). A later write to the same key does not make it lost. A
-//! later entry with the same index does not make it survive, because that entry has another epoch.
+//! not in the surviving log of its group ([`SurvivingLog`]). An overwritten write does not count as lost. A write is
+//! lost even if the log has a later entry at the same index, because that entry has another epoch.
 //!
 //! [`check_final`] checks the data instead of the log. It needs a read of every key after all faults have ended.
 
@@ -20,11 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Certificates {
     /// Entries that are listed as lost.
     pub lost: BTreeSet<(GroupId, Epoch, Index)>,
-    /// Groups with a certificate of unknown extent. The list may lack some of their lost entries.
+    /// Groups with a loss certificate of unknown extent. `lost` may lack some of their lost entries.
     pub open: BTreeSet<GroupId>,
 }
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Number of acknowledged writes with a known position.
@@ -91,23 +91,23 @@ fn certified_survivors<'a>(
     })
 }
 
-/// Result of comparing a final read of all keys.
+/// Result of comparing the acknowledged writes with a final read of all keys.
 #[derive(Clone, Debug, Default)]
 pub struct FinalReport {
     /// Number of keys with acknowledged writes.
     pub keys: usize,
     /// Acknowledged writes that are newer than the current value of their key, as indices in the history.
     pub lost: Vec<usize>,
-    /// Keys that have an acknowledged version but another value.
+    /// Keys whose final version matches an acknowledged write, but whose value differs from that write.
     pub altered: Vec<Violation>,
 }
 
 /// Compares the acknowledged writes with the values of all keys, after all faults have ended and all writes have
 /// finished.
 ///
-/// Keys that are missing in `finals` have no value. `still_stands` receives the index of an acknowledged write and
-/// returns whether it counts. In `async` keyspaces, exclude writes that are known to be lost, because their versions
-/// may have been reused.
+/// Keys that are missing in `finals` have no value. `still_stands` receives the history index of an acknowledged write
+/// and returns whether to check that write. In `async` keyspaces, exclude writes that are known to be lost, because
+/// their versions may have been reused.
 #[must_use]
 pub fn check_final(
     history: &History,

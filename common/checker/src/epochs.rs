@@ -1,15 +1,16 @@
 //! Checks that each epoch has one primary, that epochs never decrease, and that old primaries are fenced.
 //!
-//! A compare-and-swap in the metadata store decides each election. In `raft` and `paxos`, a majority vote does.
-//! Replicas reject messages of older epochs. `async` keyspaces acknowledge writes only under a lease, so two primaries
-//! never acknowledge at the same time.
+//! A compare-and-swap in the metadata store decides each election. In `raft` and `paxos`, a majority vote decides it
+//! instead. Replicas reject messages of older epochs. `async` keyspaces acknowledge writes only under a lease, so two
+//! primaries never acknowledge at the same time.
 //!
 //! [`check`] verifies the responses to clients:
 //!
 //! - If one write was acknowledged before another write of the group was requested, the second one must have the
 //!   greater position.
-//! - After two nodes have acknowledged writes of one epoch, no new write may be ordered in that epoch. Two nodes can do
-//!   so legitimately: a new primary answers a retry with the position that its predecessor assigned.
+//! - After two different nodes have acknowledged writes of one epoch, no new write may be ordered in that epoch.
+//!   Acknowledgements from two nodes are legal by themselves: a new primary answers a retry with the position that its
+//!   predecessor assigned.
 //!
 //! [`check_observations`] verifies the status that nodes report: their epoch never decreases, and each epoch has one
 //! primary.
@@ -49,11 +50,10 @@ pub fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Searches for three acknowledgements in one epoch, each requested after the previous one had arrived, of which the
-/// first two came from different nodes. At least one of the two nodes was not the epoch's primary. That node answered
-/// as the primary of a later epoch, or as a second primary of this one. After that, no write can be ordered in this
-/// epoch.
-/// epoch.
+/// Searches for three sequential acknowledged writes in one epoch, where different nodes acknowledged the first two.
+/// Sequential means that each was requested after the previous acknowledgement had arrived. At least one of the two
+/// nodes was not the epoch's primary: it answered as the primary of a later epoch, or as a second primary of this one.
+/// After that, no write can be ordered in this epoch, so the third is a violation.
 fn check_primaries(
     operations: &[Operation],
     group: GroupId,
@@ -92,14 +92,15 @@ struct Ack {
     place: usize,
 }
 
-/// Searches for three such acknowledgements. `acks` belong to one epoch and are sorted by their start time.
+/// Searches for the three acknowledgements that `check_primaries` describes. `acks` belong to one epoch and are sorted
+/// by their start time.
 fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     let mut by_end = acks.to_vec();
     by_end.sort_unstable_by_key(|a| (a.end, a.place));
     let mut ended = by_end.into_iter().peekable();
     let mut first: Option<Ack> = None;
     let mut from_another: Option<Ack> = None;
-    // The pair whose second acknowledgement arrived first.
+    // Two sequential acknowledgements from different nodes. Of all such pairs, this keeps the one that completed first.
     let mut pair: Option<(Ack, Ack)> = None;
     for &ack in acks {
         while let Some(earlier) = ended.next_if(|e| e.end < ack.begin) {

@@ -64,7 +64,7 @@ pub enum Call {
 }
 
 impl Call {
-    /// The value that this call leaves if it succeeds: `Some(None)` for a deletion, `None` for a read.
+    /// The value that this call writes if it succeeds: `Some(None)` for a deletion, `None` for a read.
     #[must_use]
     pub const fn writes(&self) -> Option<Option<ValueId>> {
         match self {
@@ -129,7 +129,7 @@ pub struct Facts {
     pub group: GroupId,
     /// The node that answered.
     pub replica: NodeId,
-    /// Role of the node in the group.
+    /// The role of the replica that answered.
     pub role: Role,
     /// Consistency level achieved.
     pub achieved: Level,
@@ -141,7 +141,7 @@ pub struct Facts {
     pub durable: bool,
     /// Upper bound of the staleness.
     pub staleness: Option<Duration>,
-    /// Why this bound holds.
+    /// The basis that proves the staleness bound.
     pub basis: StalenessBasis,
 }
 
@@ -183,8 +183,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Whether this operation ended before `other` started. If both happen at the same instant, the operations count as
-    /// overlapping.
+    /// Whether this operation ended before `other` started. If the end and the start fall on the same instant, the
+    /// operations count as overlapping.
     #[must_use]
     pub fn precedes(&self, other: &Operation) -> bool {
         self.returned.is_some_and(|end| end < other.invoked)
@@ -283,7 +283,7 @@ impl fmt::Display for Seen {
     }
 }
 
-/// The operations of one client. Only this client writes to it.
+/// The operations of one client. Only that client writes to this log.
 #[derive(Clone, Debug)]
 pub struct ClientLog {
     client: ClientId,
@@ -367,7 +367,7 @@ impl History {
         &self.operations
     }
 
-    /// The indices of each key's operations. Keys are in order.
+    /// Returns each key with the history indices of its operations, sorted by key.
     #[must_use]
     pub fn by_key(&self) -> Vec<(&Bytes, Vec<usize>)> {
         let mut slots: HashMap<&Bytes, usize> = HashMap::new();

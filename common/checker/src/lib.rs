@@ -2,8 +2,8 @@
 //!
 //! The simulator, `fulcrum demo` and the end-to-end tests record the requests and responses of their clients
 //! ([`history`]). Afterwards, each checker verifies one property. Checkers trust only what clients observed. They
-//! compare the claims of a receipt with the observations of other clients. If a checker cannot decide, it says so. This
-//! does not count as a pass.
+//! compare the claims of a receipt with the observations of other clients. A checker that cannot decide reports
+//! "undecided", which does not count as a pass.
 //!
 //! | module | property | source |
 //! | --- | --- | --- |

@@ -21,7 +21,7 @@ pub struct Promise {
     pub weaker_accepted: bool,
 }
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Number of checked receipts.
@@ -111,7 +111,7 @@ fn read_claims(operation: &Operation, receipt: &Facts, promise: &Promise) -> Vec
     broken
 }
 
-/// Checks that each linearizable read has applied all entries of its group that were acknowledged before it started.
+/// Checks that each linearizable read reflects all entries of its group that were acknowledged before the read started.
 fn check_freshness(history: &History) -> Vec<Violation> {
     let operations = history.operations();
     let mut acks: Vec<(u64, GroupId, Index, usize)> = Vec::new();

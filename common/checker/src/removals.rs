@@ -1,4 +1,5 @@
-//! Tracks deletions. They explain reads that saw no value, because such reads have no version to compare.
+//! Tracks deletions. A read that saw no value has no version to compare, so checkers look for a deletion that explains
+//! it.
 
 use crate::history::{History, Operation, Outcome};
 use bytes::Bytes;
@@ -38,8 +39,8 @@ impl<'a> Removals<'a> {
         self.newest_for(read) >= version
     }
 
-    /// The greatest version of a deletion that `read` can have seen. If some version is unknown, the greatest possible
-    /// index.
+    /// The greatest version of a deletion that `read` can have seen. Returns the maximum index if the version of such a
+    /// deletion is unknown.
     pub(crate) fn newest_for(&self, read: &Operation) -> Index {
         newest(self.of_key(&read.key), read.returned.unwrap_or(u64::MAX))
     }

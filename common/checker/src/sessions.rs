@@ -7,8 +7,9 @@
 //!   the client wrote or read before on this key, at any level.
 //! - *monotonic writes*, *writes follow reads*: within a group, a write has a greater log position than everything that
 //!   the client wrote or read before.
-//! - *lost history*: a write, or a read at these levels, is never answered from a log that lacks entries which the
-//!   session has seen. After the error `HISTORY_LOST`, the workload must start a new session with another client id.
+//! - *lost history*: a write, or a read at level `session` or `linearizable`, is never answered from a log that lacks
+//!   entries which the session has seen. After the error `HISTORY_LOST`, the workload must start a new session with
+//!   another client id.
 
 use crate::history::{History, Operation, Seen};
 use crate::removals::Removals;
@@ -18,14 +19,14 @@ use bytes::Bytes;
 use fulcrum_types::{ClientId, GroupId, Index, Level, LogPosition};
 use std::collections::{BTreeMap, HashMap};
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Number of checked clients.
     pub sessions: usize,
-    /// Number of reads that had to respect a session.
+    /// Number of reads checked against the session guarantees.
     pub reads: usize,
-    /// Number of writes that had to respect a session.
+    /// Number of writes checked against the session guarantees.
     pub writes: usize,
     /// All violations.
     pub violations: Vec<Violation>,

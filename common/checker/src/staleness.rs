@@ -43,7 +43,7 @@ pub struct Served {
 pub struct Report {
     /// Statistics by name of the achieved consistency level.
     pub levels: BTreeMap<&'static str, Served>,
-    /// Bounds that are too low, exceed the requested limit, or are missing.
+    /// Violations: stated bounds that are below the actual staleness, exceed the requested limit, or are missing.
     pub violations: Vec<Violation>,
 }
 
@@ -78,7 +78,8 @@ struct SurvivingWrite {
 
 /// The surviving acknowledged writes of one key, indexed by time and by version.
 struct KeyChecker<'a> {
-    /// The writes by time of acknowledgement. Each comes with the index of the greatest version up to that time.
+    /// The writes, sorted by time of acknowledgement. Each comes with the index in `by_end` of the write with the
+    /// greatest version up to that time.
     by_end: Vec<(SurvivingWrite, usize)>,
     /// The versions in increasing order. Each comes with the earliest acknowledgement of this or a later version.
     by_version: Vec<(Index, u64)>,
@@ -172,8 +173,8 @@ impl<'a> KeyChecker<'a> {
         violations.push(Violation::new("staleness", vec![place, missed.place], why).on_key(&read.key));
     }
 
-    /// Returns the newest version that the read can have reflected. Returns `None` if the response does not reveal this
-    /// version.
+    /// Returns the newest version whose effect the read may have seen. Returns `None` if the response does not reveal
+    /// this version.
     fn reflected(&self, read: &Operation) -> Option<Index> {
         match read.seen()? {
             Seen::Present { value, version } => {
@@ -188,13 +189,13 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    /// Returns when the first write after `version` was acknowledged.
+    /// Returns the earliest acknowledgement time of any write with a version greater than `version`.
     fn first_missed(&self, version: Index) -> Option<u64> {
         let from = self.by_version.partition_point(|(v, _)| *v <= version);
         self.by_version.get(from).map(|(_, end)| *end)
     }
 
-    /// Returns the write with the greatest version that was acknowledged before `time`.
+    /// Of the writes acknowledged before `time`, returns the one with the greatest version.
     fn newest_before(&self, time: u64) -> Option<&SurvivingWrite> {
         let count = self.by_end.partition_point(|(ack, _)| ack.end < time);
         let (_, newest) = self.by_end.get(count.checked_sub(1)?)?;
@@ -202,7 +203,7 @@ impl<'a> KeyChecker<'a> {
     }
 }
 
-/// For a lost write, returns the last index before the surviving log diverged from its branch.
+/// For a lost write, returns the last index that the write's branch shares with the surviving log.
 fn shared_with_survivor(operation: &Operation, logs: &BTreeMap<GroupId, SurvivingLog>) -> Option<Index> {
     let (group, at) = operation.position()?;
     let log = logs.get(&group).filter(|log| !log.contains(at))?;
@@ -233,7 +234,7 @@ impl Samples {
     }
 }
 
-/// Returns a percentile: the smallest sample such that at least `percent` % of the samples are not greater.
+/// Returns the nearest-rank percentile: the smallest sample that is at least as large as `percent` % of the samples.
 fn quantile(sorted: &[u64], percent: usize) -> Duration {
     let rank = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     Duration::from_nanos(sorted.get(rank).copied().unwrap_or(0))

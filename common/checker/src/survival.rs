@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 /// The log of a group, as its last primary has it.
 ///
-/// An entry survived if its epoch still owns its index. After a loss, another entry can have the same index, but it has
-/// a later epoch. Entries are therefore identified by position, not by index.
+/// An entry survived if this log has the same epoch at the entry's index. After a loss, an entry of a later epoch can
+/// reuse the index. Entries are therefore identified by position (epoch and index), not by index alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SurvivingLog {
     /// First index of each epoch that has entries in the log.
@@ -23,7 +23,7 @@ impl SurvivingLog {
         nothing || (position.index <= self.last && self.epoch_at(position.index) == Some(position.epoch))
     }
 
-    /// The epoch that owns an index.
+    /// The epoch of the entry at `index`.
     #[must_use]
     pub fn epoch_at(&self, index: Index) -> Option<Epoch> {
         let mut owner = None;

@@ -1,14 +1,15 @@
 //! Records transactions as list-append histories.
 //!
 //! Every key holds a list. A transaction appends elements and reads whole lists. A read therefore shows all earlier
-//! appends in their order. For registers, finding a serial order takes exponential time. For lists, it is a search for
-//! cycles (Kingsbury and Alvaro, *Elle*, 2020).
+//! appends in their order. For registers, finding a serial order takes exponential time. For lists, the problem reduces
+//! to cycle detection (Kingsbury and Alvaro, *Elle*, 2020).
 //!
 //! - Append an element to a key only once in the whole history, even if the attempt fails. A new attempt needs new
 //!   elements and is recorded as a separate transaction. If a client only sends a commit again, it is still the same
 //!   transaction.
-//! - A failed condition is a response like a value. The checker treats such a transaction as a read. The response
-//!   contains the version that the condition met. [`TransactionLog::saw_version`] records which list this version was.
+//! - A failed condition reveals the state of a key, so the checker treats such a transaction as a read. The response
+//!   contains the version that the condition found. [`TransactionLog::saw_version`] records which list the key held at
+//!   that version.
 //! - Each client writes to its own [`TransactionLog`]. [`TransactionHistory::merge`] combines the logs at the end.
 //! - All times are in nanoseconds, from one clock that all clients share.
 
@@ -102,15 +103,15 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Whether this transaction ended before `other` started. If both happen at the same instant, the transactions
-    /// count as overlapping.
+    /// Whether this transaction ended before `other` started. If the end and the start fall on the same instant, the
+    /// transactions count as overlapping.
     #[must_use]
     pub fn precedes(&self, other: &Transaction) -> bool {
         self.returned.is_some_and(|end| end < other.invoked)
     }
 }
 
-/// The transactions of one client. Only this client writes to it.
+/// The transactions of one client. Only that client writes to this log.
 #[derive(Clone, Debug)]
 pub struct TransactionLog {
     client: ClientId,
@@ -123,10 +124,10 @@ pub struct TransactionLog {
 /// A transaction that failed on a condition.
 #[derive(Clone, Debug)]
 struct FailedCondition {
-    /// The transaction, reduced to the reads that were still valid.
+    /// A copy of the transaction that contains only the reads that were still valid when the condition failed.
     transaction: Transaction,
     key: TransactionKey,
-    /// The version that the condition met. `None` if the key had no value.
+    /// The version of the key when the condition failed. `None` if the key had no value.
     found: Option<Version>,
 }
 
@@ -176,8 +177,8 @@ impl TransactionLog {
         self.lengths.insert((key.clone(), version), length);
     }
 
-    /// Records that a transaction failed because of a condition on `key`, which met the version `found`. Nothing of the
-    /// transaction took effect. At that moment, its reads of the keys in `held` were still valid.
+    /// Records that a transaction failed because of a condition on `key`, which had the version `found`. No write of
+    /// the transaction took effect. At that moment, its reads of the keys in `held` were still valid.
     pub fn end_on_condition(
         &mut self,
         ticket: TransactionTicket,
@@ -220,8 +221,8 @@ pub struct TransactionHistory {
 }
 
 impl TransactionHistory {
-    /// Merges the logs of all clients. A failed condition is checked only if some client has seen the version that it
-    /// met.
+    /// Merges the logs of all clients. A failed condition is checked only if some client has seen the version that the
+    /// condition found.
     #[must_use]
     pub fn merge(logs: impl IntoIterator<Item = TransactionLog>) -> Self {
         let (mut transactions, mut failed, mut lengths) = (Vec::new(), Vec::new(), BTreeMap::new());
@@ -295,7 +296,7 @@ impl fmt::Display for Transaction {
     }
 }
 
-/// Returns the longest list that was read of each key. Every version of the key is a prefix of it.
+/// Returns, for each key, the longest list that was read. Every version of the key is a prefix of that list.
 fn longest_lists(transactions: &[Transaction]) -> HashMap<TransactionKey, Vec<Element>> {
     let mut longest: HashMap<TransactionKey, Vec<Element>> = HashMap::new();
     for step in transactions.iter().flat_map(|transaction| &transaction.steps) {
@@ -344,8 +345,8 @@ mod tests {
         }
     }
 
-    /// Checks a history in which two transactions append to both x and y. A third one has read x and fails on a
-    /// condition on y.
+    /// Checks a history in which two transactions append to both x and y. A third transaction reads x, and its
+    /// condition on y fails.
     fn judged(seen_of_x: &[u64], found_of_y: Option<Version>) -> Verdict {
         let mut log = TransactionLog::new(ClientId(1));
         for element in [1, 2] {

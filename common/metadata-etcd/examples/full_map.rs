@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(3600);
-/// Number of keyspaces between two lines of the report.
+/// Number of keyspaces to create between two lines of output.
 const STEP: u32 = 100;
 
 #[tokio::main]

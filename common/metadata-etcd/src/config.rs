@@ -17,12 +17,13 @@ pub struct EtcdConfig {
     /// Client URLs of etcd's members. Accepts a list or a comma-separated string.
     #[serde(deserialize_with = "list")]
     pub endpoints: Vec<String>,
-    /// Prefix of every key, for an etcd that other applications share. The keys already begin with the cluster id, so
-    /// several clusters can use the same prefix.
+    /// Prefix of every key, for an etcd that is shared with other applications. The keys already begin with the cluster
+    /// id, so several clusters can use the same prefix.
     pub prefix: String,
     /// User name, if etcd requires authentication.
     pub user: Option<String>,
-    /// Password of that user. Set it through the environment or in a file that other users cannot read.
+    /// Password of the etcd user. Set it through the environment or in a file that other operating system users cannot
+    /// read.
     pub password: Option<String>,
     /// Certificate of the authority that signed etcd's certificates. Required for `https`.
     pub ca_file: Option<PathBuf>,
@@ -57,7 +58,7 @@ impl Default for EtcdConfig {
     }
 }
 
-/// Leaves out the password.
+/// Omits the password from the `Debug` output.
 impl fmt::Debug for EtcdConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdConfig")
@@ -108,8 +109,7 @@ impl EtcdConfig {
 
     fn validate_certificates(&self) -> Result<(), ConfigError> {
         if self.is_encrypted() && self.ca_file.is_none() {
-            let reason =
-                "missing; https:// endpoints need the certificate of the authority that signed etcd's certificates";
+            let reason = "missing; https:// endpoints need the CA certificate that signed etcd's certificates";
             return Err(invalid("etcd.ca_file", reason));
         }
         let named = [

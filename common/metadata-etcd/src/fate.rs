@@ -9,11 +9,11 @@
 //!    chain of sources. A request waits for its connection before any part of it is sent. A request is sent twice only
 //!    if etcd rejected its token (`is_stale_token`), and etcd does that before it proposes anything.
 //! 2. **etcd returned a known message.** Its messages begin with `etcdserver: `. `SAID` lists the messages that every
-//!    release since 3.4 returns before it proposes a write, or instead of applying it. Some checks run only when a
-//!    proposal is applied, for example those of leases and permissions. They run before any change and have the same
-//!    result on all members.
+//!    release since 3.4 returns before it proposes a write, or instead of applying it. Some checks, for example of
+//!    leases and permissions, run only when etcd applies a proposal. These checks run before any change and have the
+//!    same result on all members.
 //!
-//! All other errors leave the outcome unknown. These look like rejections but are not:
+//! All other errors leave the outcome unknown. This includes the following errors, although some look like rejections:
 //! - `etcdserver: mvcc: database space exceeded`: a member can detect the exhausted quota while it applies a write, and
 //!   returns this error *after* it has applied the write. If the error comes before the proposal, the write was not
 //!   applied. Both cases have the same text.
@@ -49,7 +49,7 @@ pub enum Fate {
 
 /// Messages of etcd that prove that a write was not applied and never will be.
 const SAID: [(&str, Fate); 17] = [
-    // Returned by validation, before the proposal.
+    // etcd's request validation returns these before it proposes the write.
     ("etcdserver: key is not provided", Fate::Never),
     ("etcdserver: duplicate key given in txn request", Fate::Never),
     ("etcdserver: too many operations in txn request", Fate::Never),
@@ -57,12 +57,13 @@ const SAID: [(&str, Fate); 17] = [
     ("etcdserver: too large lease TTL", Fate::Never),
     ("etcdserver: value is provided", Fate::Never),
     ("etcdserver: lease is provided", Fate::Never),
-    // Returned before the proposal, for a temporary reason. The request required a leader (`hasleader`), or etcd has
-    // too many unapplied proposals.
+    // etcd returns these before it proposes the write, for a temporary reason: the request requires a leader
+    // (`hasleader`) and there is none, or etcd has too many unapplied proposals.
     ("etcdserver: no leader", Fate::NotNow),
     ("etcdserver: not capable", Fate::NotNow),
     ("etcdserver: too many requests", Fate::NotNow),
-    // Authentication and authorization. Checked before the proposal, or before a transaction is applied as a whole.
+    // Authentication and authorization errors. etcd makes these checks before it proposes the write, or before it
+    // applies any part of a transaction.
     ("etcdserver: invalid auth token", Fate::NotNow),
     ("etcdserver: revision of auth store is old", Fate::NotNow),
     ("etcdserver: user name is empty", Fate::NotNow),
@@ -81,8 +82,8 @@ const SAID: [(&str, Fate); 17] = [
 pub fn fate_of(error: &Error) -> Fate {
     match error {
         Error::GRpcStatus(status) => fate_of_status(status),
-        // `etcd-client` returns this when etcd answers a lease renewal with a time to live of 0. All other errors in
-        // this variant concern the client's internal channels.
+        // etcd answers the renewal of an unknown lease with a time to live of 0. `etcd-client` reports that as "lease
+        // not found" in this variant. All other errors in this variant concern the client's internal channels.
         Error::LeaseKeepAliveError(said) => said_by_etcd(said)
             .filter(|fate| *fate == Fate::NoLease)
             .unwrap_or(Fate::Unknown),
@@ -147,7 +148,7 @@ pub(crate) fn of_read(error: &Error) -> MetadataError {
     MetadataError::Unavailable(explained(error))
 }
 
-/// Converts the error of a write, except for errors about a lease.
+/// Converts the error of a write. The caller handles a missing lease; here it maps to `Unavailable`.
 pub(crate) fn of_write(error: &Error) -> MetadataError {
     match fate_of(error) {
         Fate::NotSent | Fate::NotNow | Fate::NoLease => MetadataError::Unavailable(explained(error)),
@@ -156,8 +157,8 @@ pub(crate) fn of_write(error: &Error) -> MetadataError {
     }
 }
 
-/// The error with all its causes, and with advice if there is any. The outermost message alone is often only "transport
-/// error".
+/// Formats the error with all its causes, and adds advice for the operator if there is any. The outermost message alone
+/// is often only "transport error".
 pub(crate) fn explained(error: &Error) -> String {
     let text = match error {
         Error::GRpcStatus(status) => chain_of(status.message().to_owned(), status),

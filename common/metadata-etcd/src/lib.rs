@@ -14,11 +14,11 @@
 //! - `tls`: certificates.
 //! - `watch`: streams of changes.
 //!
-//! Each call is one request to one member of etcd. Only a request that was never sent, because no connection could be
-//! made, goes to the next member. Nothing is cached.
+//! Each call is one request to one member of etcd. The request goes to the next member only if the connection attempt
+//! failed, so that nothing was sent. Nothing is cached.
 //!
 //! A watch ends if its connection breaks, if its member loses the leader, or if etcd has compacted the next change. The
-//! typed layer then lists the keys again and starts a new watch, as the trait requires.
+//! caller (`ClusterStore`) then lists the keys again and starts a new watch, as the trait requires.
 //!
 //! Not supported: resuming a watch inside this crate, etcd's namespaces (use a key prefix), and discovery of etcd's
 //! members.

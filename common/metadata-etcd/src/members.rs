@@ -1,9 +1,10 @@
 //! Connections to the members of etcd. Selects a member for each request and renews tokens.
 //!
 //! Each call is one request to one member. The request goes to the next member only if the first one cannot have
-//! received it. It goes to the same member again only if that member rejected the token. etcd checks the token before
-//! it proposes the request. Connections are kept, because HTTP/2 reconnects by itself. A connection with certificates
-//! is replaced after a failure, so that it uses the current files.
+//! received it. The request goes to the same member again only if that member rejected the token, which etcd checks
+//! before it proposes the request. Unencrypted connections are kept after a failure, because they reconnect
+//! automatically. A TLS connection is replaced after a failure, so that the new connection uses the current certificate
+//! files.
 
 use crate::config::EtcdConfig;
 use crate::fate::{Fate, explained, fate_of, is_stale_token, of_read, of_write};
@@ -17,7 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// etcd closes connections of clients that ping more often than every 5 s.
+/// Interval between keep-alive pings. etcd closes connections of clients that ping more often than every 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
@@ -26,15 +27,15 @@ pub(crate) struct Members {
     config: EtcdConfig,
     /// One connection per endpoint, opened on first use.
     connections: Vec<Mutex<Option<Arc<Connection>>>>,
-    /// Index of the endpoint that receives the next request first.
+    /// Index of the endpoint that the next request tries first.
     preferred: AtomicUsize,
 }
 
 /// A connection to one member, with its token if a user is configured.
 struct Connection {
     client: Client,
-    /// Number of token renewals. After a rejected token, a request renews the token only if this number has not
-    /// changed in the meantime. etcd checks passwords slowly on purpose.
+    /// Number of token renewals. After etcd rejects a token, a request renews it only if no other request has done so
+    /// in the meantime. Renewals are expensive, because etcd's password check is deliberately slow.
     renewals: Mutex<u64>,
 }
 
@@ -66,7 +67,7 @@ impl Connection {
 
 /// Why a member did not answer a request.
 enum MemberError {
-    /// The request was never sent, or the member rejected its token. Another member may receive it.
+    /// The request was never sent, or the member rejected its token. It is safe to send the request to another member.
     NotSent(Error),
     Failed(Error),
 }
@@ -97,8 +98,8 @@ impl Members {
         &self.config
     }
 
-    /// Returns the connection to an endpoint and opens it if necessary. With a user, this includes a request for a
-    /// token. If that fails, the next call tries again.
+    /// Returns the connection to an endpoint and opens it if necessary. If a user is configured, opening also requests
+    /// a token. If opening fails, the next call tries again.
     async fn connection(&self, at: usize) -> Result<Arc<Connection>, Error> {
         let mut slot = self.connections[at].lock().await;
         if let Some(connection) = &*slot {
@@ -117,7 +118,7 @@ impl Members {
         let mut options = ConnectOptions::new()
             .with_connect_timeout(config.connect_timeout)
             .with_keep_alive(PING_EVERY, PONG_WITHIN)
-            // Without this, a member that has lost its leader keeps a watch open but sends no changes.
+            // Require a leader. Otherwise, a member that has lost its leader keeps a watch open but sends no changes.
             .with_require_leader(true);
         if let (Some(user), Some(password)) = (&config.user, &config.password) {
             options = options.with_user(user, password);
@@ -125,14 +126,14 @@ impl Members {
         match tls::options(config) {
             Ok(Some(tls)) => options = options.with_tls(tls),
             Ok(None) => {}
-            // The files were valid when the process started. Either they are being replaced right now, or the new ones
-            // are wrong.
+            // The TLS files were valid when the process started. Either they are being replaced right now, or the new
+            // ones are invalid.
             Err(error) => return Err(Error::InvalidArgs(error.to_string())),
         }
         Ok(options)
     }
 
-    /// Drops a connection with certificates after a failure, so that the next request reads the files again.
+    /// Drops a TLS connection after a failure, so that the next request reads the certificate files again.
     async fn reconsider(&self, at: usize, connection: &Arc<Connection>) {
         if self.config.ca_file.is_none() {
             return;
@@ -178,7 +179,8 @@ impl Members {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        // Opening a connection sends at most a request for a token, so a failure never affects the actual request.
+        // Opening a connection sends at most a token request. After a failure here, the caller's request was never
+        // sent.
         let connection = self.connection(at).await.map_err(MemberError::NotSent)?;
         let answer = connection.ask(request).await;
         let is_broken = match &answer {
@@ -193,8 +195,8 @@ impl Members {
     }
 }
 
-/// The endpoint that handles the current request. If the request fails or the caller drops it, the next request starts
-/// with the following endpoint.
+/// Tracks which endpoint handles the current request. If the request fails or the caller drops it, the next request
+/// starts with the following endpoint.
 struct Turn<'a> {
     members: &'a Members,
     /// Index of the endpoint.
@@ -253,7 +255,7 @@ impl<T> Answer<T> {
         }
     }
 
-    /// Converts the result of a write that names these leases.
+    /// Converts the result of a write. `leases` are the leases that the write refers to.
     pub(crate) fn of_write(self, leases: &[LeaseId]) -> Result<T, MetadataError> {
         match (self, leases) {
             (Answer::Got(answer), _) => Ok(answer),

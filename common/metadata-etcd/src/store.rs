@@ -17,9 +17,10 @@ use std::time::Duration;
 /// Maximum size of a response: 256 MiB. One response can contain the whole cluster map and every configuration.
 const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
 
-/// etcd's default for `--max-txn-ops`, the maximum number of operations in one list.
+/// etcd's default for `--max-txn-ops`: the maximum length of one list of operations in a transaction.
 const MAX_LIST: usize = 128;
-/// Number of operations in a nested list. In etcd, a nested list and its outer list share the limit `MAX_LIST`.
+/// Number of operations per nested transaction. In etcd, the lengths of a nested list and its outer list must add up to
+/// at most `MAX_LIST`.
 const NESTED_LIST: usize = 64;
 const _: () = assert!(MAX_TXN_OPS.div_ceil(NESTED_LIST) + NESTED_LIST <= MAX_LIST);
 const _: () = assert!(MAX_TXN_COMPARISONS + NESTED_LIST <= MAX_LIST);
@@ -65,8 +66,8 @@ fn revision(header: Option<&ResponseHeader>) -> Option<Revision> {
         .map(Revision)
 }
 
-/// Converts a revision to etcd's type. etcd never reaches the values that do not fit, so the comparison with `i64::MAX`
-/// fails, as it should.
+/// Converts a revision to etcd's `i64`. Larger values become `i64::MAX`, which etcd never reaches, so a comparison with
+/// them correctly fails.
 fn as_etcd(revision: Revision) -> i64 {
     i64::try_from(revision.0).unwrap_or(i64::MAX)
 }
@@ -74,8 +75,8 @@ fn as_etcd(revision: Revision) -> i64 {
 /// Splits operations that exceed the limit of one list into nested transactions. etcd applies them in order and at one
 /// revision.
 ///
-/// Few transactions need this, because only keyspaces with close to the maximum number of groups are so large. etcd 3.4
-/// to 3.6 limit each list separately. A later release might limit the total.
+/// Only keyspaces with nearly the maximum number of groups produce such large transactions. etcd 3.4 to 3.6 limit the
+/// length of the lists, not the total number of operations. A later release might limit the total.
 fn nested(ops: Vec<TxnOp>) -> Vec<TxnOp> {
     if ops.len() <= MAX_LIST {
         return ops;
@@ -84,7 +85,7 @@ fn nested(ops: Vec<TxnOp>) -> Vec<TxnOp> {
     lists.map(|list| TxnOp::txn(Txn::new().and_then(list))).collect()
 }
 
-/// Converts a lease id. etcd never assigns ids outside its own range, so such a lease does not exist.
+/// Converts a lease id to etcd's `i64`. Returns `NoSuchLease` for an id outside the range that etcd assigns.
 fn lease_as_etcd(lease: LeaseId) -> Result<i64, MetadataError> {
     match i64::try_from(lease.0) {
         Ok(id) if id > 0 => Ok(id),
@@ -239,8 +240,8 @@ impl EtcdMetadata {
     }
 
     /// Whether `from` is the revision of etcd's last compaction. etcd reports older revisions as compacted. At the
-    /// revision itself, releases up to 3.5.17 keep the puts but drop the deletes, without an error. A watch from there
-    /// therefore counts as compacted.
+    /// compaction revision itself, releases up to 3.5.17 keep the puts but drop the deletes, without an error. A watch
+    /// that starts at this revision therefore counts as compacted.
     async fn is_compaction(&self, key: &[u8], from: Revision) -> Result<bool, MetadataError> {
         let at = as_etcd(from);
         Ok(at > 1 && self.is_compacted(key, at - 1).await? && !self.is_compacted(key, at).await?)

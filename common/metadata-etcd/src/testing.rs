@@ -1,9 +1,9 @@
 //! Runs a private etcd for tests: one member on free loopback ports, with a temporary data directory.
 //!
-//! The program is the first of these that exists: the file in the environment variable `FULCRUM_ETCD`, `etcd` on the
-//! path, or the copy that `cargo xtask test` downloads to `target/etcd`. If none exists, tests that need etcd fail with
-//! a message. `FULCRUM_ETCD=none` skips them. `cargo xtask test` sets it, and reports it, if etcd is unavailable
-//! outside CI.
+//! The etcd binary is the first of these that exists: the file in the environment variable `FULCRUM_ETCD`, `etcd` on
+//! the path, or the copy that `cargo xtask test` downloads to `target/etcd`. If none exists, tests that need etcd fail
+//! with a message. `FULCRUM_ETCD=none` skips them. If etcd is unavailable outside CI, `cargo xtask test` sets
+//! `FULCRUM_ETCD=none` and prints a notice.
 
 mod certificates;
 
@@ -20,18 +20,19 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Up to 30 s in total, because the machine can be heavily loaded.
+/// Maximum number of health checks while etcd starts. They span 30 s, because the machine can be heavily loaded.
 const START_LOOKS: u32 = 1500;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Another process can take a port between its reservation and its use.
+/// Number of attempts to start etcd. An attempt can fail because another process takes a reserved port before etcd
+/// binds it.
 const START_ATTEMPTS: u32 = 3;
 
-/// Options that differ from a plain etcd.
+/// Options for a test etcd that differ from the defaults.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
     /// Server certificate. With it, clients connect through TLS.
     pub certificate: Option<Signed>,
-    /// Authority that must have signed the clients' certificates. With it, clients need a certificate.
+    /// Certificate authority for client certificates. If set, clients must present a certificate that it signed.
     pub clients_authority: Option<PathBuf>,
     /// Additional command line arguments.
     pub arguments: Vec<String>,
@@ -99,7 +100,7 @@ impl Setup {
 }
 
 impl Etcd {
-    /// Starts a plain etcd. Returns `None` if the tests should run without it.
+    /// Starts an etcd with the default options. Returns `None` if `FULCRUM_ETCD` is `none`, which skips the tests.
     ///
     /// # Panics
     /// If etcd does not start.
@@ -107,7 +108,7 @@ impl Etcd {
         Self::start_as(Setup::default()).await
     }
 
-    /// Starts an etcd with the given options. Returns `None` if the tests should run without it.
+    /// Starts an etcd with the given options. Returns `None` if `FULCRUM_ETCD` is `none`, which skips the tests.
     ///
     /// # Panics
     /// If etcd does not start.
@@ -238,7 +239,7 @@ impl Etcd {
                 .arg(&snapshot));
             return snapshot;
         }
-        // Without etcdctl, copies the data directory, like the snapshot of a volume.
+        // Without `etcdctl`, copy the data directory, as a volume snapshot would.
         self.stop();
         copy(&self.directory.path().join("data"), &snapshot);
         self.start_again().await;

@@ -1,5 +1,5 @@
-//! TLS for connections to etcd. Converts the settings to TLS options, and error messages about certificates to advice
-//! for operators.
+//! TLS for connections to etcd. Builds TLS options from the settings, and translates certificate errors into advice for
+//! operators.
 //!
 //! The files are read again for every connection that is opened after a failure. Certificates that are renewed in place
 //! therefore take effect without a restart.
@@ -23,8 +23,8 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         .timeout(config.connect_timeout);
     if let (Some(file), Some(key)) = (&config.certificate_file, &config.key_file) {
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
-        // etcd would reject such a certificate by closing the connection without a reason. The client may notice this
-        // only after it has sent a request.
+        // etcd would reject an expired certificate by closing the connection without a reason. The client may notice
+        // this only after it has sent a request.
         if has_expired(authority.as_bytes(), certificate.as_bytes()) {
             let reason = format!("the certificate in {} has expired: renew it", file.display());
             return Err(invalid("etcd.certificate_file", reason));
@@ -38,7 +38,7 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
     check(options).map(Some)
 }
 
-/// Finds a key that does not match the certificate, or an invalid server name, before any connection is made.
+/// Detects an invalid server name, or a private key that does not match the certificate, before any connection is made.
 fn check(options: TlsOptions) -> Result<TlsOptions, ConfigError> {
     let endpoint = Endpoint::from_static("https://localhost").tls_config(options.clone());
     endpoint.map_err(|error| {
@@ -51,16 +51,16 @@ fn check(options: TlsOptions) -> Result<TlsOptions, ConfigError> {
     Ok(options)
 }
 
-/// Advice for the operator about a connection error, selected by its text. The errors of rustls and etcd have no type
-/// that is still available here.
+/// Returns advice for the operator about a connection error. Matches on the error text, because the typed errors of
+/// rustls and etcd are no longer available here.
 pub(crate) fn advice(text: &str) -> Option<&'static str> {
-    const OURS_REFUSED: &str =
-        "etcd rejected the certificate in etcd.certificate_file: it is missing, has expired or has another authority";
+    const OURS_REFUSED: &str = "etcd rejected the certificate in etcd.certificate_file: it is missing, \
+        expired or signed by an untrusted CA";
     // If etcd rejects a certificate, it sends a TLS alert and closes the connection. Which of the two the client
     // reports depends on timing.
     const HUNG_UP: &str =
         "etcd closed the connection: it stopped, or it rejected the certificate in etcd.certificate_file";
-    const WRONG_AUTHORITY: &str = "the authority in etcd.ca_file did not sign etcd's certificate: set the right one";
+    const WRONG_AUTHORITY: &str = "the CA in etcd.ca_file did not sign etcd's certificate: set the correct CA";
     const ADVICE: [(&str, &str); 16] = [
         (
             "certificate expired",
@@ -68,14 +68,15 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
         ),
         (
             "certificate not valid yet",
-            "etcd's certificate is not valid yet: check the clock of this machine and of the authority",
+            "etcd's certificate is not valid yet: check the clocks of this machine and of the CA",
         ),
         ("UnknownIssuer", WRONG_AUTHORITY),
-        // Another authority with the same name, for example one that was created again.
+        // The certificate comes from a different authority with the same name, for example a recreated one.
         ("BadSignature", WRONG_AUTHORITY),
         (
             "certificate not valid for name",
-            "etcd's certificate has another name: use one of its names in etcd.endpoints, or set etcd.server_name",
+            "etcd's certificate does not match the host name: use one of its names in etcd.endpoints, or set \
+             etcd.server_name",
         ),
         ("CertificateExpired", OURS_REFUSED),
         ("BadCertificate", OURS_REFUSED),
@@ -103,8 +104,8 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
 mod tests {
     use super::advice;
 
-    /// Possible messages when etcd closes a connection because it rejects the client's certificate. Some were observed,
-    /// and the others are the system's messages for the same error.
+    /// Covers the messages that can appear when etcd rejects the client's certificate and closes the connection. Some
+    /// were observed in practice. The others are the operating system's wording of the same error.
     #[test]
     fn advice_for_a_closed_connection_names_the_certificate() {
         let reported = [

@@ -27,7 +27,7 @@ fn own_key(prefix: &str, found: &etcd_client::KeyValue) -> Option<String> {
     let key = std::str::from_utf8(found.key()).ok();
     let key = key.and_then(|key| key.strip_prefix(prefix)).map(str::to_owned);
     if key.is_none() {
-        tracing::warn!(key = ?found.key(), "ignored a key in etcd that has another prefix or is not UTF-8");
+        tracing::warn!(key = ?found.key(), "ignored an etcd key that is outside the configured prefix or is not UTF-8");
     }
     key
 }
@@ -36,8 +36,8 @@ fn revision_of(found: &etcd_client::KeyValue) -> Revision {
     Revision(u64::try_from(found.mod_revision()).unwrap_or(0))
 }
 
-/// Stream of a watch. `first` is its first response. If `forgotten` is set, that revision is compacted and the stream
-/// ends immediately.
+/// Builds the change stream of a watch. `first` is etcd's first response. `forgotten` is the start revision if etcd has
+/// compacted it. The stream then ends immediately with `WatchError::Compacted`.
 pub(crate) fn stream(
     prefix: String,
     changes: EtcdWatch,
@@ -63,7 +63,7 @@ struct Follower {
     /// Both directions of the gRPC stream. etcd ends a watch if the client closes its direction.
     changes: EtcdWatch,
     ready: VecDeque<WatchEvent>,
-    /// Reported after all events in `ready`.
+    /// The error that ends the stream. It is reported after all events in `ready`.
     end: Option<WatchError>,
     ended: bool,
 }
@@ -102,7 +102,7 @@ impl Follower {
             }
         }));
         if message.compact_revision() > 0 {
-            // Deletes at the revision of the compaction itself can be lost, too.
+            // The compaction revision itself also counts as compacted, because etcd may have dropped its deletes.
             let compacted = Revision(u64::try_from(message.compact_revision()).unwrap_or(0));
             self.end = Some(WatchError::Compacted { compacted });
         } else if message.canceled() {

@@ -13,7 +13,7 @@ pub struct Assessment {
     pub rebuilds: Vec<Rebuild>,
     /// Groups that use fewer zones than they could.
     pub narrow: Vec<GroupId>,
-    /// Number of different zones that the nodes name.
+    /// Number of distinct zones among the nodes.
     pub zones: usize,
     /// The highest replication factor of any keyspace.
     pub wanted: usize,
@@ -82,8 +82,8 @@ pub(crate) fn learners(cluster_state: &ClusterState, group: &GroupEntry) -> impl
         .filter(|node| !c.is_in_sync(*node) && cluster_state.is_alive(*node))
 }
 
-/// Learners of a group that has more replicas than its keyspace requires. The extra replicas exist because they replace
-/// others.
+/// Returns the learners that are being rebuilt to replace other replicas. A learner counts only while the group has
+/// more replicas than its keyspace requires.
 pub(crate) fn rebuilds_of(cluster_state: &ClusterState, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
     let more = group.configuration.replicas.len() > group.wanted;
     learners(cluster_state, group).filter(move |node| more && !cluster_state.is_draining(*node))

@@ -1,14 +1,14 @@
 //! Chooses the nodes for the replicas of a group.
 //!
-//! The order of preference is: healthy nodes, zones with the fewest replicas of the group, nodes with the fewest
-//! replicas overall. A rendezvous hash breaks ties, so that two groups on one node do not always share their other
-//! nodes too. The first replica becomes the primary. It goes to the chosen node that is listed first in the fewest
-//! groups. Replacement replicas use the same order of preference.
+//! Placement prefers healthy nodes first, then zones with the fewest replicas of the group, then nodes with the fewest
+//! replicas overall. A rendezvous hash breaks ties, so that two groups that share one node do not always share their
+//! other nodes too. The first replica in the list becomes the primary. Placement lists first the chosen node that is
+//! first in the fewest other groups. Replacement replicas use the same order of preference.
 
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
-/// Number of replicas on a node, and its zone.
+/// The load of a node: its numbers of replicas and primaries, its zone and its health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Failure zone, if the node names one.
@@ -21,7 +21,8 @@ pub struct Load {
     pub firsts: usize,
 }
 
-/// Chooses `count` nodes for `group` and adds them to `loads`. Returns `None` if there are fewer nodes.
+/// Chooses `count` nodes for `group` and counts the new replicas in `loads`. Returns `None` if `loads` has fewer than
+/// `count` nodes.
 #[must_use]
 pub fn place(group: GroupId, count: usize, loads: &mut BTreeMap<NodeId, Load>) -> Option<Vec<NodeId>> {
     if count == 0 || loads.len() < count {
@@ -86,8 +87,8 @@ fn weight(group: GroupId, node: NodeId) -> u64 {
     mix(hash)
 }
 
-/// A bijection that also mixes consecutive numbers well. It is variant 13 of the MurmurHash3 finaliser by David
-/// Stafford.
+/// A bijective mixing function that spreads even consecutive numbers well. It is David Stafford's variant 13 of the
+/// MurmurHash3 finaliser.
 const fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Nodes, groups and settings at one revision of the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// All nodes of the cluster map. Nodes that only a group's configuration names are included and count as dead.
+    /// All nodes of the cluster map, plus nodes that appear only in a group's configuration. The latter count as dead.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
     /// All groups.
     pub groups: BTreeMap<GroupId, GroupEntry>,
@@ -41,13 +41,13 @@ pub struct GroupEntry {
 /// Placement timeouts and limits. They apply to the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementTimeouts {
-    /// A node without a lease for this long has its replicas rebuilt on other nodes.
+    /// How long a node may lack a lease before placement rebuilds its replicas on other nodes.
     pub rebuild_after: Duration,
     /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one.
     pub rebuilds: usize,
     /// Minimum time between two transfers that balance primaries. Zero disables balancing.
     pub rebalance_interval: Duration,
-    /// After a failover of any group, no primary is moved for balance during this time.
+    /// How long placement suspends the balancing of primaries after a failover of any group.
     pub failover_cooldown: Duration,
 }
 
@@ -70,7 +70,7 @@ impl PlacementTimeouts {
     pub fn validate(&self) -> Result<(), String> {
         if self.rebuild_after < Duration::from_secs(1) {
             return Err(
-                "rebuild_after: below 1s, every restart of a node would copy all its data; use 1s or more".into(),
+                "rebuild_after: below 1s, every node restart would rebuild all its replicas; use 1s or more".into(),
             );
         }
         if self.rebuilds == 0 {

@@ -7,11 +7,12 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of replicas above the required number, even if further nodes die during a rebuild.
+/// Maximum number of surplus replicas in a group. The limit holds even if more nodes die during a rebuild.
 const MORE_AT_MOST: usize = 2;
 /// A transfer of the primary role that has not completed after this time counts as failed.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
-/// A rebuild that takes longer continues, but no longer counts towards the limit of concurrent rebuilds.
+/// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer
+/// counts.
 const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
 
 /// A change that the caller must carry out.
@@ -90,10 +91,12 @@ struct Moving {
     since: Mono,
 }
 
-/// The placement core. Besides its last findings, it stores only how long each observed condition has lasted.
+/// The placement state machine. It stores only the results of its last step and how long each observed condition has
+/// lasted.
 #[derive(Clone, Debug)]
 pub struct Placement {
-    /// Maximum time between two steps. After a longer gap, the recorded durations of missing leases start again.
+    /// Maximum time between two steps. After a longer gap, placement resets the timers that measure how long each node
+    /// has had no lease.
     gap_max: Duration,
     looked: Option<Mono>,
     gone: BTreeMap<NodeId, Mono>,
@@ -108,7 +111,8 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// A core without observations. The caller must call [`Placement::step`] at least once per `gap_max`.
+    /// Creates a state machine that has observed nothing yet. The caller must call [`Placement::step`] at least once
+    /// per `gap_max`.
     #[must_use]
     pub fn new(gap_max: Duration) -> Self {
         Self {
@@ -151,7 +155,8 @@ impl Placement {
         self.looked = Some(now);
     }
 
-    /// Records since when each node has had no lease. Time without observation does not count.
+    /// Records when each dead node was first seen without a lease. A gap between steps longer than `gap_max` resets
+    /// these times.
     fn note_nodes(&mut self, now: Mono, cluster_state: &ClusterState) {
         if self.looked.is_none_or(|looked| now.since(looked) > self.gap_max) {
             self.gone.clear();
@@ -163,8 +168,8 @@ impl Placement {
         }
     }
 
-    /// Detects failovers. A new epoch counts as a failover unless this core requested the transfer. The first step
-    /// counts every group as failed over.
+    /// Detects failovers. A new epoch counts as a failover unless placement itself requested the transfer. The first
+    /// step counts every group as failed over.
     fn note_epochs(&mut self, now: Mono, cluster_state: &ClusterState) {
         self.epochs.retain(|group, _| cluster_state.groups.contains_key(group));
         for (id, group) in &cluster_state.groups {
@@ -239,8 +244,9 @@ impl Placement {
         effects.push(Effect::HandOver { group, from, to });
     }
 
-    /// Whether a transfer for balance is allowed. There must be no recent failover, no under-replicated group and no
-    /// change in this step, and `rebalance_interval` must have passed since the last transfer.
+    /// Whether placement may transfer a primary to balance the load. There must be no recent failover, no
+    /// under-replicated group and no change in this step. Also, `rebalance_interval` must have passed since the last
+    /// transfer.
     fn may_balance(&self, now: Mono, turn: &Turn) -> bool {
         let settings = &turn.cluster_state.settings;
         let cooled_down = self
@@ -287,7 +293,7 @@ impl<'a> Turn<'a> {
         });
     }
 
-    /// Releases data on nodes that are neither replicas nor in the in-sync set.
+    /// Releases a group's data on nodes that are neither replicas of the group nor in its in-sync set.
     fn release(&mut self, effects: &mut Vec<Effect>) {
         for (id, group) in &self.cluster_state.groups {
             let c = &group.configuration;
@@ -339,8 +345,8 @@ impl<'a> Turn<'a> {
     }
 
     /// Whether a voter on a leaving node can be removed although other voters are dead. At least `wanted` voters must
-    /// remain, and they must survive as many further failures as before. Waiting for the other dead voters would only
-    /// prolong the time with an even number of voters.
+    /// remain, and they must tolerate as many further failures as before. Waiting for the other dead voters to be
+    /// replaced would only prolong the time with an even number of voters.
     fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
         let c = &group.configuration;
         if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
@@ -354,7 +360,7 @@ impl<'a> Turn<'a> {
         voters.len() >= group.wanted && self.survivable(&voters).is_some_and(|left| left >= now)
     }
 
-    /// How many further failures these voters survive. `None` if they have no live majority.
+    /// Number of further failures that these voters can tolerate. `None` if they have no live majority.
     fn survivable(&self, voters: &[NodeId]) -> Option<usize> {
         let alive = voters.iter().filter(|node| self.cluster_state.is_alive(**node)).count();
         alive.checked_sub(voters.len() / 2 + 1)
@@ -373,8 +379,8 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Adds replicas to groups with replicas on leaving nodes, starting with the groups that have the fewest live
-    /// members. Returns the groups for which no suitable node is left.
+    /// Adds a replica to each group that is losing one on a leaving node. Groups with the fewest live members come
+    /// first. Returns the groups for which no suitable node is left.
     fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> = cluster_state
@@ -418,20 +424,21 @@ impl<'a> Turn<'a> {
         no_room
     }
 
-    /// Replicas that stay in the group, including those of nodes that are dead for a short time only.
+    /// Replicas that stay in the group, including those on nodes that have had no lease for less than `rebuild_after`.
     fn staying(&self, group: &GroupEntry) -> impl Iterator<Item = NodeId> {
         let replicas = group.configuration.replicas.iter().copied();
         replicas.filter(|node| !self.leaving.contains(node) || self.is_vouched_for(group, *node))
     }
 
-    /// Whether the node has no lease but is still in sync. The primary still hears from it, so its replica needs no
-    /// rebuild. This does not apply to voters, because dead voters stay in the in-sync set.
+    /// Whether a leaving node's replica is still in sync although the node has no lease. The primary can still reach
+    /// such a replica, so it needs no rebuild. This does not apply to voters, because dead voters stay in the in-sync
+    /// set.
     fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
         !group.is_voting() && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }
 
-    /// Whether the group needs another replica and has a live primary that can bring it up to date. In voting groups, the
-    /// primary needs a live majority for that.
+    /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
+    /// `raft` and `paxos`, the primary also needs a live majority.
     fn is_short(&self, group: &GroupEntry) -> bool {
         let c = &group.configuration;
         let voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
@@ -457,7 +464,7 @@ impl<'a> Turn<'a> {
         living_members(self.cluster_state, group).filter(move |node| *node != from && !self.leaving.contains(node))
     }
 
-    /// Finds a group that needs another primary, because its node is draining or is no longer a replica. Another
+    /// Finds a group whose primary must move, because the primary's node is draining or is no longer a replica. Another
     /// member must be able to take over.
     fn primary_that_must_go(&self) -> Option<(GroupId, NodeId, NodeId)> {
         self.cluster_state.groups.iter().find_map(|(id, group)| {
@@ -476,7 +483,7 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Finds the transfer that balances the number of primaries per node most.
+    /// Finds the primary transfer that most reduces the imbalance of primaries between nodes.
     fn uneven_primary(&self) -> Option<(GroupId, NodeId, NodeId)> {
         let moves = self.cluster_state.groups.iter().flat_map(|(id, group)| {
             let from = group.configuration.primary.filter(|p| self.cluster_state.is_alive(*p));

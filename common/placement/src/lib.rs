@@ -16,15 +16,15 @@
 //! 1. *Add first.* A node is **leaving** if it has had no lease for `rebuild_after`, or if it is draining. A group with
 //!    a replica on a leaving node gets a learner on another node. The group's primary brings the learner up to date and
 //!    adds it to the in-sync set.
-//! 2. *Then remove.* A replica is removed only if enough live members that are not leaving are in sync without it.
-//!    "Enough" is the number of replicas that the keyspace requires. The core never changes the in-sync set, because
-//!    only the primary may do that. A replica in the in-sync set is first removed from `replicas`. Its data can be
-//!    deleted only after the primary has also removed it from the in-sync set.
+//! 2. *Then remove.* A replica is removed only if the group keeps its required number of in-sync members on nodes that
+//!    are alive and not leaving. Placement never changes the in-sync set, because only the primary may do that. An
+//!    in-sync replica is first removed from `replicas`. Its data can be deleted only after the primary has also removed
+//!    it from the in-sync set.
 //! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
 //!    While at least half of the nodes that hold replicas have no lease, no rebuild starts.
 //! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. The source node must lead at least
-//!    two more groups than the target. `rebalance_interval` separates transfers. None starts within `failover_cooldown`
-//!    of a failover, or while a group is under-replicated.
+//!    two more groups than the target. Transfers are at least `rebalance_interval` apart. No transfer starts within
+//!    `failover_cooldown` of a failover, or while a group is under-replicated.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:
@@ -33,9 +33,9 @@
 //! - A group of 2n voters survives no more failures than a group of 2n - 1. As soon as a new replica votes, the voter
 //!   that it replaces is removed, even if other voters are dead.
 //!
-//! The acting node keeps only timers in memory, for example how long a node has had no lease. The timers restart if
-//! placement becomes active on another node, or if the node could not read the state. A missing lease counts only while
-//! placement observes it.
+//! The node that runs placement keeps only timers in memory, for example how long a node has had no lease. The timers
+//! restart if placement becomes active on another node, or if the cluster state could not be read. Time without a lease
+//! counts only while placement observes it.
 //!
 //! # Modules
 //! `cluster_state` is the input, `assessment` summarises it, `core` decides the changes, and `choose` selects nodes.

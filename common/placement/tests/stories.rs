@@ -10,7 +10,7 @@ use world::{Rng, World};
 /// Creates a world from the number of nodes, zones, groups and replicas per group.
 type Create = fn(u64, u64, u64, usize) -> World;
 
-/// Groups as in `sync`, and as in `raft`.
+/// Constructors for both kinds of simulated groups: `sync` and `raft`.
 const KINDS: [Create; 2] = [World::new, World::voting];
 
 #[test]
@@ -160,7 +160,8 @@ fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
             "remove g1: replicas n1 n4 n2, data n1 n4 n2",
         ]
     );
-    // The dead replica is still a voter when it leaves the replicas, so its data is released later.
+    // The dead replica is still a voter when placement removes it from `replicas`. Placement therefore releases its
+    // data only in a later step.
     assert_eq!(
         effects(World::voting),
         [

@@ -1,7 +1,8 @@
-//! The audit file and the thread that writes it. The threads of a service never wait for this disk.
+//! The audit file and the thread that writes it. The service's other threads never block on this file's I/O.
 //!
-//! A line counts as written after it is appended and synced. After a failed write, the next line starts on a new line.
-//! The file is opened again if its path refers to another file or to none, so log rotation only needs to rename it.
+//! A line counts as written after it is appended and synced. After a failed write, the next write begins with a
+//! newline. The writer reopens the path if the file was moved or replaced, so log rotation only needs to rename the
+//! file.
 
 use crate::error::StartError;
 use std::fs::{File, OpenOptions};
@@ -13,10 +14,10 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Maximum number of lines that wait for the disk.
+/// Maximum number of lines queued for the writer thread.
 const QUEUE: usize = 256;
-/// Maximum number of waiting lines about rejected actions. Any client with a token can cause these, and they must not
-/// displace lines about performed actions.
+/// Maximum number of queued lines about rejected actions. Any client with a token can cause rejections, and these lines
+/// must not displace lines about performed actions.
 const MAX_REJECTIONS: usize = 32;
 /// Permissions of a new file. Its group can read it.
 const MODE: u32 = 0o640;
@@ -26,8 +27,8 @@ const WITHIN: Duration = Duration::from_secs(5);
 struct Job {
     line: String,
     written: Option<oneshot::Sender<io::Result<()>>>,
-    /// Permit of a line about a rejected action. It is released when the line is written, even if no caller waits for
-    /// the result.
+    /// The permit from the `MAX_REJECTIONS` semaphore, if this line is about a rejected action. The permit is released
+    /// when the line is written, even if no caller waits for the result.
     _place: Option<OwnedSemaphorePermit>,
 }
 
@@ -50,7 +51,7 @@ impl Writer {
                 for job in waiting {
                     let result = file.append(&job.line);
                     if let Some(written) = job.written {
-                        // The sender of the line may no longer wait for the result.
+                        // The caller may have stopped waiting for the result.
                         let _ = written.send(result);
                     }
                 }
@@ -79,7 +80,8 @@ impl Writer {
     /// Like [`Writer::write`], for a line about a rejected action.
     pub(super) async fn write_rejection(&self, line: String) -> Result<(), String> {
         let place = self.rejections.clone().try_acquire_owned();
-        let place = place.map_err(|_| "too many entries about rejected actions wait for the disk".to_owned())?;
+        let place =
+            place.map_err(|_| "too many audit entries for rejected actions are queued for writing".to_owned())?;
         self.write_at(line, Some(place)).await
     }
 
@@ -105,13 +107,13 @@ impl Writer {
             _place: None,
         };
         if let Err(reason) = self.send(job) {
-            tracing::error!(%reason, "cannot write an audit entry to its file; only this log has it");
+            tracing::error!(%reason, "cannot write an entry to the audit file; it appears only in this log");
         }
     }
 
     fn send(&self, job: Job) -> Result<(), String> {
         self.jobs.try_send(job).map_err(|error| match error {
-            TrySendError::Full(_) => "too many entries wait for the disk".to_owned(),
+            TrySendError::Full(_) => "the audit write queue is full".to_owned(),
             TrySendError::Disconnected(_) => "the audit thread has stopped".to_owned(),
         })
     }
@@ -135,7 +137,7 @@ impl Appended {
             path: path.to_owned(),
             file,
             identity: (about.dev(), about.ino()),
-            // A previous process may have crashed during a write. At worst this adds an empty line.
+            // A previous process may have crashed in the middle of a line. A false positive only adds an empty line.
             torn: about.len() > 0 && !ends_with_line(path),
         })
     }

@@ -33,7 +33,7 @@ impl AuditPhase {
 /// Fields that all entries of one action share.
 #[derive(Clone, Debug)]
 pub(super) struct Line {
-    /// Random id of the action. It connects the entries.
+    /// Random id of the action. It correlates the action's entries.
     call: String,
     verb: &'static str,
     token: Option<String>,
@@ -79,7 +79,7 @@ impl Line {
     }
 }
 
-/// Entry that states how many rejected actions were not logged individually.
+/// Builds the summary entry that states how many rejected actions were not logged individually.
 pub(super) fn left_out(time_ms: u64, refused: u64) -> Value {
     json!({"time_ms": time_ms, "phase": "left_out", "refused": refused})
 }

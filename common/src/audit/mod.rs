@@ -1,18 +1,18 @@
-//! Audit log of operator actions. Contains every action that needs the right `admin`, whether performed or rejected, as
-//! lines of JSON.
+//! Audit log of operator actions, as lines of JSON. It records every action that needs the `admin` right, whether
+//! performed or rejected.
 //!
 //! # Guarantees
 //! An action is logged *before* it starts and again when its outcome is known. The entries go to a file, if one is
-//! configured, and always to the normal log (target `fulcrum::audit`). After a crash, the second entry is missing. If
-//! the client disconnects, the second entry has the outcome `abandoned`. A rejected action has a single entry. Entries
-//! are on disk before the caller receives the response.
+//! configured, and always to the normal log (target `fulcrum::audit`). If the process crashes during the action, the
+//! second entry is missing. If the client disconnects, the second entry has the outcome `abandoned`. A rejected action
+//! has a single entry. Entries are on disk before the caller receives the response.
 //!
 //! Any client with a token can cause rejected actions at any rate. At most 100 per 10 minutes are logged individually.
 //! The rest are counted, and an entry states their number.
 //!
-//! If an entry cannot be written, for example on a full disk, the action is rejected before it starts.
-//! `audit.required = false` disables this. If only the second entry fails, the caller still gets the response, because
-//! the action has happened. The normal log has that entry.
+//! If the first entry cannot be written, for example on a full disk, the action is rejected before it starts. With
+//! `audit.required = false`, the action runs anyway. If only the second entry fails, the caller still gets the
+//! response, because the action has happened. The normal log still has that entry.
 //!
 //! Entries contain no values and no secrets. Calls without a valid token are not logged here, so that unauthenticated
 //! clients cannot fill the file. The authentication layer logs them.
@@ -41,8 +41,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tonic::{Request, Status};
 
-/// Maximum number of individually logged rejections within `REJECTION_WINDOW`. This covers short bursts completely and
-/// limits a day's log to some megabytes.
+/// Maximum number of individually logged rejections within `REJECTION_WINDOW`. Short bursts are logged completely, and
+/// one day's rejections take at most a few megabytes.
 const MAX_REJECTIONS: u64 = 100;
 const REJECTION_WINDOW: Duration = Duration::from_secs(10 * 60);
 
@@ -73,7 +73,7 @@ pub struct AuditedCall {
 }
 
 impl AuditedCall {
-    /// Collects the data of a request. `arguments` must not contain clients' data.
+    /// Collects the audit data of a request. `arguments` must not contain data that clients have stored.
     ///
     /// # Errors
     /// If the service was set up without an authentication layer.
@@ -148,7 +148,8 @@ impl Audit {
             return Err(error_to_status(&error));
         }
         let begin = line.to_json(begun.wall_ms, AuditPhase::Begin, None, None);
-        // Created before the first entry is written, because the client can disconnect during the write.
+        // Create the `AuditScope` guard before writing the first entry, because the client can disconnect during the
+        // write.
         let mut scope = AuditScope {
             audit: self,
             line,
@@ -179,13 +180,14 @@ impl Audit {
         result
     }
 
-    /// Logs a rejected action or counts it. The first rejection that is only counted schedules the summary entry.
+    /// Logs a rejected action, or only counts it if the rate limit is reached. The first rejection over the limit
+    /// schedules the summary entry.
     async fn refused(&self, line: &Line, at: Now, error: &RequestError) {
         let lines = &self.rejections.lines;
         let (shown, _) = lines.lock().unwrap_or_else(PoisonError::into_inner).one_more(at.mono);
         if shown {
             let outcome = (error.code(), error.to_string());
-            // The action is rejected in any case. The normal log states that the file could not be written.
+            // Ignore a write error, because the action is rejected anyway. The normal log reports the error.
             let line = line.to_json(at.wall_ms, AuditPhase::Refused, Some(outcome), None);
             let _ = self.write(line, AuditPhase::Refused).await;
         } else if self.rejections.left_out.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -198,7 +200,7 @@ impl Audit {
     }
 
     /// Writes an entry to the normal log and, if configured, to the file. Returns the reason if the file cannot be
-    /// written. Rejections have a smaller share of the queue.
+    /// written. Entries about rejected actions may use only part of the writer's queue.
     async fn write(&self, line: Value, phase: AuditPhase) -> Result<(), String> {
         let line = log_line(line);
         let Some(writer) = &self.writer else { return Ok(()) };
@@ -233,7 +235,8 @@ fn log_failure(writer: &Writer, reason: &str) {
     );
 }
 
-/// Writes the number of unlogged rejections when it is dropped: after `REJECTION_WINDOW`, or when the service stops.
+/// A guard that, when dropped, writes the summary entry with the number of unlogged rejections. It is dropped after
+/// `REJECTION_WINDOW`, or when the service stops.
 struct RejectionSummary(Audit);
 
 impl Drop for RejectionSummary {
@@ -243,7 +246,7 @@ impl Drop for RejectionSummary {
     }
 }
 
-/// A started action. If its client disconnects, dropping this value logs the end.
+/// A guard for a started action. If the client disconnects, dropping the guard logs the action as `abandoned`.
 struct AuditScope<'a> {
     audit: &'a Audit,
     line: Line,

@@ -1,8 +1,8 @@
 //! The authentication layer of a service. It authenticates each call before the service receives it, and ends calls and
 //! streams when their token becomes invalid.
 //!
-//! Each service has its own check. The code that sets up a server therefore shows which services need no
-//! authentication: only health checks and reflection.
+//! Each gRPC service is wrapped in its own check. The server setup code therefore shows which services are
+//! unauthenticated: only health checks and reflection.
 
 use super::caller::Caller;
 use super::guard::{Guard, Shown};
@@ -105,7 +105,7 @@ where
 
 /// A call in flight.
 pub enum Passing<F> {
-    /// Rejected. `None` after the response was returned.
+    /// The call was rejected. Holds the error response until the future returns it.
     Rejected(Option<http::Response<Body>>),
     /// Accepted and passed to the inner service.
     Served(F, Caller),
@@ -140,16 +140,16 @@ enum Side {
     Response,
 }
 
-/// One direction of a call's body. It ends when the caller's token becomes invalid. Both directions need this, because
-/// a service continues to read a stream even if it can no longer respond.
+/// The request or response body of a call, cut off when the caller's token becomes invalid. Both directions need this
+/// wrapper, because a service continues to read a stream even if it can no longer respond.
 struct AuthorizedBody {
-    /// `None` after the end.
+    /// The wrapped body. `None` once the body has ended.
     inner: Option<Body>,
     side: Side,
     caller: Caller,
     ends: CancellationToken,
-    /// Waits until the token becomes invalid. Created only if the inner body has no data ready, which is rare for most
-    /// calls.
+    /// A future that completes when the token becomes invalid. It is created only if the inner body has no data ready,
+    /// which is rare for most calls.
     waiting: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 

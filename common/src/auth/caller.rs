@@ -53,7 +53,7 @@ pub struct Caller(CallerKind);
 
 #[derive(Clone, Debug)]
 enum CallerKind {
-    /// An unauthenticated caller. Tokens are not required.
+    /// An unauthenticated caller of a service that does not require tokens.
     Anyone,
     Root,
     Token(Arc<InForce>),
@@ -112,8 +112,8 @@ impl Caller {
         self.may(Right::Admin, scope)
     }
 
-    /// Checks that the caller has the right to read at least one keyspace. It may then see all nodes, and the keyspaces
-    /// that it can read.
+    /// Checks that the caller may read at least one keyspace. Such a caller may see all nodes, and those keyspaces that
+    /// it may read.
     ///
     /// # Errors
     /// If the caller cannot read any keyspace.
@@ -127,7 +127,7 @@ impl Caller {
         }))
     }
 
-    /// Whether the caller has any right in the keyspace. It may then see where the keys are stored.
+    /// Whether the caller has any right in the keyspace. Such a caller may see where the keyspace's keys are stored.
     #[must_use]
     pub fn knows(&self, keyspace: &str) -> bool {
         let has = |right: Right| allows(self.grants(), keyspace, right);
@@ -157,7 +157,8 @@ impl Caller {
         }
     }
 
-    /// Cancelled when the token becomes invalid or its rights change. `None` if the caller has no token record.
+    /// Returns the signal that is cancelled when the caller's token becomes invalid or its rights change. `None` if the
+    /// caller has no token record.
     pub(super) fn ends(&self) -> Option<&CancellationToken> {
         match &self.0 {
             CallerKind::Anyone | CallerKind::Root => None,
@@ -165,11 +166,11 @@ impl Caller {
         }
     }
 
-    /// The error for calls and streams that end because of the token.
+    /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
     pub(super) fn end_error(&self) -> RequestError {
         match &self.0 {
             CallerKind::Token(token) if token.why.get() == Some(&Over::Changed) => RequestError::Unknown {
-                reason: "the rights of its token have changed".to_owned(),
+                reason: "the rights of the caller's token have changed".to_owned(),
             },
             _ => RequestError::Unauthenticated,
         }

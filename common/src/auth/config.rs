@@ -23,7 +23,7 @@ impl Validate for AuthConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         if self.required && self.internal_secret_file.is_none() {
             let reason = "auth.required needs a secret for calls between services; create one with \
-                          `fulcrum token generate internal` and set its file for all services";
+                `fulcrum token generate internal` and configure it on every service";
             return Err(invalid("auth.internal_secret_file", reason));
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Authenticates callers with the tokens that a service knows. A call only reads memory and never the metadata store.
+//! Authenticates callers against the service's in-memory token table. Authenticating a call never reads the metadata
+//! store.
 
 use super::caller::{Caller, InForce, Over};
 use super::config::AuthConfig;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 
 /// Interval of the check for expired tokens. Streams of an expired token end after at most this time.
 const EXPIRY_CHECK: Duration = Duration::from_millis(500);
-/// Number of these checks between two log lines about unreadable tokens (60 s).
+/// Number of expiry checks between two log lines about unreadable tokens (60 s).
 const CHECKS_BETWEEN_ERRORS: u32 = 120;
 const SCHEME: &str = "Bearer ";
 
@@ -37,7 +38,7 @@ pub struct Guard {
     unreadable: IntGauge,
 }
 
-/// Wraps the clock, because it does not implement `Debug`.
+/// A wrapper that implements `Debug` for the clock.
 struct Clocked(Arc<dyn Clock>);
 
 impl std::fmt::Debug for Clocked {
@@ -50,11 +51,11 @@ impl std::fmt::Debug for Clocked {
 #[derive(Debug, Default)]
 struct Known {
     revision: Option<Revision>,
-    /// When the metadata store answered a direct call with these tokens. `None` if only the watch delivered tokens so
-    /// far.
+    /// The last time that a direct call to the metadata store returned a newer token table. `None` if all tables so far
+    /// came from the watch.
     answered: Option<Instant>,
     tokens: HashMap<TokenId, Arc<InForce>>,
-    /// Why newer tokens could not be read.
+    /// The error, if the latest token table in the metadata store could not be read.
     unreadable: Option<String>,
 }
 
@@ -100,7 +101,7 @@ impl Guard {
         let internal = config.internal_secret_file.as_deref();
         let internal = internal.map(|path| text::secret_in_file("auth.internal_secret_file", path, INTERNAL));
         let rejections = RejectionLog::new(metrics, clock.clone())?;
-        let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known ones.";
+        let help = "1 while this process cannot read the tokens in the metadata store. It uses the last known tokens.";
         let unreadable = metrics.gauge("fulcrum_auth_tokens_unreadable", help, &[]);
         Ok(Arc::new(Self {
             required: config.required,
@@ -139,12 +140,12 @@ impl Guard {
         }
     }
 
-    /// Stores a token table from the watch. `asked` is `None` for a change, which is ignored if it is older than the
-    /// known table.
+    /// Stores a token table from the watch. For a change event, `asked` is `None`, and the table is ignored unless it
+    /// is newer than the known one.
     ///
-    /// For a complete listing, `asked` is the time of its request. The listing replaces all tokens that were known at
-    /// that time, even if its revision is lower. A store that was restored from a snapshot continues from the
-    /// snapshot's revision. Only tokens from a direct call after `asked` can be newer than the listing.
+    /// For a complete listing, `asked` is the time at which the listing was requested. The listing replaces all tokens
+    /// that were known at that time, even if its revision is lower, because restoring the store from a snapshot rolls
+    /// the revision back. Only tokens from a direct call after `asked` can be newer than the listing.
     pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let news = known.news(table.revision, asked);
@@ -152,8 +153,8 @@ impl Guard {
             tracing::warn!(
                 known = ?known.revision,
                 found = %table.revision,
-                "the metadata store was restored to an earlier state, and its older tokens are valid again; check \
-                 `fulcrum token list` and repeat later revocations (see docs/security-tokens.md)"
+                "the metadata store was restored to an earlier state, so revoked tokens may be valid again; \
+                 check `fulcrum token list` and revoke them again (see docs/security-tokens.md)"
             );
         }
         if news != News::None {
@@ -161,13 +162,13 @@ impl Guard {
         }
     }
 
-    /// Records that the metadata store holds tokens that cannot be read. The tokens known before stay valid. No tokens
-    /// can be created or revoked meanwhile, and rejecting all clients would only cause an outage. Repeats an error in
-    /// the log every 60 s and sets a metric.
+    /// Records that the token table in the metadata store cannot be read. The previously known tokens stay valid: no
+    /// token can be created or revoked meanwhile, so rejecting all clients would only cause an outage. The guard sets a
+    /// metric and logs an error every 60 s.
     pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // After a repair, the revision will be above that of the unreadable table. It may still be below the revision
-        // of the last readable table.
+        // Adopt the revision of the unreadable table, so that a repaired table counts as newer. The repaired revision
+        // may still be below that of the last readable table.
         if known.news(revision, asked) != News::None {
             known.revision = Some(revision);
         }
@@ -195,7 +196,7 @@ impl Guard {
         known.revision = Some(table.revision);
     }
 
-    /// Ends the calls and streams of tokens that expire. Runs until it is dropped.
+    /// Ends the calls and streams of tokens as they expire. Runs until the future is dropped.
     pub async fn end_expired(self: Arc<Self>) {
         let mut checks = tokio::time::interval(EXPIRY_CHECK);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -229,7 +230,7 @@ impl Guard {
             .map_err(|reason| self.refuse(reason, Some(id), shown))
     }
 
-    /// Checks that another service of the cluster makes this call.
+    /// Checks that the caller is another service of the cluster.
     pub(super) fn service(&self, shown: &Shown<'_>) -> Result<(), RequestError> {
         let Some(internal) = self.internal.as_ref().filter(|_| self.required) else {
             return Ok(());
@@ -288,8 +289,9 @@ fn log_unreadable(known: &Known) {
         tracing::error!(
             %error,
             known = ?known.revision,
-            "cannot read the tokens in the metadata store; the last known ones stay valid, and none can be created or \
-             revoked; restore the key of the tokens, or delete it to revoke all of them (see docs/security-tokens.md)"
+            "cannot read the tokens in the metadata store; the last known tokens stay valid, and none can be created \
+             or revoked; restore the metadata key that stores them, or delete it to revoke all tokens (see \
+             docs/security-tokens.md)"
         );
     }
 }

@@ -5,7 +5,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// The cluster's secret, as the header to send and as the hash to compare.
+/// The internal secret in two forms: the header to send, and the hash to check incoming calls against.
 #[derive(Clone, Debug)]
 pub struct InternalSecret {
     shown: Internal,
@@ -13,7 +13,7 @@ pub struct InternalSecret {
 }
 
 impl InternalSecret {
-    /// Creates both forms from a secret.
+    /// Creates the header and the hash from a secret.
     #[must_use]
     pub fn new(secret: &Secret) -> Self {
         let shown = format!("Bearer {}", secret.to_text(INTERNAL));
@@ -27,7 +27,7 @@ impl InternalSecret {
         }
     }
 
-    /// Adds the secret to this service's own calls.
+    /// Returns the interceptor that adds the secret to this service's outgoing calls.
     #[must_use]
     pub fn to_show(&self) -> Internal {
         self.shown.clone()
@@ -38,8 +38,8 @@ impl InternalSecret {
     }
 }
 
-/// Adds the cluster's secret to each call to another service. Does nothing if the cluster has no secret. `Debug` does
-/// not reveal it.
+/// An interceptor that adds the internal secret to each call to another service. Does nothing if the cluster has no
+/// secret. `Debug` does not reveal the secret.
 #[derive(Clone, Default)]
 pub struct Internal(Option<MetadataValue<Ascii>>);
 

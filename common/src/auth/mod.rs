@@ -1,10 +1,10 @@
 //! Authentication and authorization: tokens, their rights, and the layer that checks them.
 //!
 //! # Guarantees
-//! If tokens are required, no client call has an effect before its token is authenticated and has the right in every
-//! keyspace that it names. Unauthenticated clients learn nothing. Every invalid token gets the same error, and the
-//! error for a missing right repeats only what was requested. A rejected call costs one hash and a lookup in memory. It
-//! never reaches the metadata store.
+//! If tokens are required, a client call has no effect unless its token is valid and has the required right in every
+//! keyspace that the call names. Unauthenticated clients learn nothing. Every invalid token gets the same error, and
+//! the error for a missing right repeats only what was requested. A rejected call costs one hash and a lookup in
+//! memory. It never reaches the metadata store.
 //!
 //! # Protocol
 //! A client sends `authorization: Bearer fulcrum_<id>_<secret>` with every call and stream ([`text`]). The service's

@@ -1,7 +1,7 @@
-//! Counts and logs calls that were rejected or lacked a right.
+//! Counts and logs calls that failed authentication or authorization.
 //!
-//! Only the log contains the reason, and the client never learns it. The log is rate-limited, so that unauthenticated
-//! clients cannot fill the disk. It states how many lines were left out.
+//! Only the log contains the reason for a rejection. The client never learns it. The log is rate-limited, so that
+//! unauthenticated clients cannot fill the disk. A summary line states how many lines were suppressed.
 
 use super::token::TokenId;
 use crate::clock::Clock;
@@ -68,7 +68,8 @@ impl fmt::Display for Reason {
                 "this service has not received any tokens yet; check its connection to the metadata store"
             }
             Reason::NotInternal => {
-                "the caller did not send the cluster's secret; compare auth.internal_secret_file of all services"
+                "the caller did not send the cluster's internal secret; compare auth.internal_secret_file of all \
+                 services: the secret must be the same"
             }
             Reason::Denied => "the token lacks a right",
         })
@@ -124,7 +125,7 @@ impl RejectionLog {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let (shown, left_out) = recent.one_more(now);
         if left_out > 0 {
-            tracing::warn!(left_out, "rejected more calls without logging them");
+            tracing::warn!(left_out, "suppressed log lines about rejected calls");
         }
         shown
     }

@@ -45,7 +45,7 @@ impl Scope {
         }
     }
 
-    /// Whether a right with this scope applies to `wanted`. Only `*` covers `*`.
+    /// Whether a right with this scope applies to `wanted`. If `wanted` is `*`, only `Scope::All` covers it.
     fn covers(&self, wanted: &str) -> bool {
         match self {
             Scope::All => true,
@@ -79,7 +79,7 @@ impl FromStr for Grant {
             .rsplit_once(':')
             .filter(|(scope, _)| !scope.is_empty())
             .ok_or_else(|| {
-                format!("'{text}' is not a right in a keyspace; use for example orders:read or '*:admin'")
+                format!("'{text}' is not a valid KEYSPACE:RIGHT pair; use for example orders:read or '*:admin'")
             })?;
         Ok(Self {
             scope: Scope::of(scope),
@@ -97,12 +97,12 @@ pub(super) fn allows(grants: &[Grant], keyspace: &str, right: Right) -> bool {
 /// Checks that the grants include `right` in the keyspace with this name, or in all keyspaces (`*`).
 ///
 /// # Errors
-/// If no grant includes it. The error repeats the request and reveals nothing else.
+/// If no grant includes the right. The error names only the requested keyspace and right.
 pub fn authorize(grants: &[Grant], keyspace: &str, right: Right) -> Result<(), RequestError> {
     if allows(grants, keyspace, right) {
         return Ok(());
     }
-    // Clients choose this text, and it appears in logs. It is therefore truncated, and control characters are escaped.
+    // The client chooses the keyspace name, and the name appears in logs. Truncate it and escape control characters.
     let shown = keyspace.chars().take(MAX_NAME_BYTES).flat_map(char::escape_debug);
     Err(RequestError::Denied {
         scope: shown.collect(),
@@ -114,7 +114,7 @@ pub fn authorize(grants: &[Grant], keyspace: &str, right: Right) -> Result<(), R
 mod tests {
     use super::*;
 
-    /// Whether `held` allows read, write and admin in a keyspace.
+    /// Returns whether the grants in `held` allow each of `read`, `write` and `admin` in a keyspace.
     fn allowed(held: &[&str], keyspace: &str) -> [bool; 3] {
         let grants: Vec<Grant> = held.iter().map(|grant| grant.parse().unwrap()).collect();
         Right::ALL.map(|right| authorize(&grants, keyspace, right).is_ok())

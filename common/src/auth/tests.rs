@@ -1,4 +1,5 @@
-//! Tests of the authentication check: which calls are accepted, the errors for others, and when running calls end.
+//! Tests of the authentication check: which calls it accepts, which errors rejected calls get, and when it ends running
+//! calls.
 
 use super::text::{INTERNAL, ROOT, Secret};
 use super::*;
@@ -24,7 +25,7 @@ use tonic::{Code, Status};
 
 mod store;
 
-/// A service that returns the request's body and reports the caller.
+/// A fake service that echoes the request's body and reports the caller.
 #[derive(Clone)]
 struct Echo(mpsc::Sender<Option<Caller>>);
 
@@ -269,7 +270,7 @@ async fn internal_services_accept_only_the_secret_of_the_cluster() {
     assert_eq!(call(bearer(&world.internal, ROOT)).await, refused);
     assert_eq!(call(bearer(&world.internal, INTERNAL)).await, None);
 
-    // The header as a service sends it.
+    // Build the header with the interceptor that services use.
     let request = tonic::service::Interceptor::call(&mut world.guard.to_show(), tonic::Request::new(())).unwrap();
     let shown = request.metadata().get("authorization").unwrap().to_str().unwrap();
     assert_eq!(call(Some(shown.to_owned())).await, None);

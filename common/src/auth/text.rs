@@ -66,7 +66,8 @@ impl Secret {
 }
 
 impl SecretHash {
-    /// Placeholder for comparisons when no token was found. No known secret has this hash.
+    /// The hash to compare against when no token was found, so that the check takes the same time. No known secret has
+    /// this hash.
     pub(super) const PLACEHOLDER: Self = Self([0; BYTES]);
 
     /// Whether the hash belongs to the secret. Takes constant time.

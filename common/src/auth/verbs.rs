@@ -89,9 +89,10 @@ impl Verb {
         }
     }
 
-    /// Whether `admin` in one keyspace is sufficient. All other actions need `admin` in all keyspaces. Transactions and
-    /// nodes can involve several keyspaces. A cut includes every keyspace that supports transactions. A token can grant
-    /// any right, so its creator must have all rights.
+    /// Whether `admin` in the affected keyspace is sufficient for this action. Other actions need `admin` in all
+    /// keyspaces, because their effect is not limited to one. Transactions and nodes can involve several keyspaces. A
+    /// cut includes every keyspace that supports transactions. A token can grant any right, so its creator must have
+    /// all rights.
     #[must_use]
     pub const fn is_of_one_keyspace(self) -> bool {
         match self {

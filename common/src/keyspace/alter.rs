@@ -1,7 +1,7 @@
-//! Changes the options of a keyspace while it serves.
+//! Changes the options of a keyspace while the keyspace keeps serving requests.
 //!
-//! A keyspace never promises more than all of its groups provide. Options that promise less therefore apply before the
-//! groups change. Options that promise more apply after the last group has changed.
+//! A keyspace never guarantees more than all of its groups provide. Options that weaken a guarantee therefore apply
+//! before the groups change. Options that strengthen one apply after the last group has changed.
 //!
 //! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change is
 //! complete. The cluster map holds all state, so any router can continue after a crash.
@@ -16,13 +16,13 @@ pub struct Alteration {
     pub becoming: Option<KeyspaceOptions>,
     /// The mode with which the keyspace was created. Set at the first mode change.
     pub initial_mode: Option<Mode>,
-    /// The last mode change that was requested from the groups.
+    /// The last mode change that the groups were asked to make.
     pub mode_change: Option<ModeChange>,
 }
 
 impl KeyspaceSpec {
-    /// Applies the given options to `current`. An option that is not given and has its default value gets the default of
-    /// the new mode and replication factor.
+    /// Applies the given options to `current`. If an option is omitted and currently has its default value, it gets the
+    /// default for the new mode and replication factor.
     fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
@@ -98,8 +98,8 @@ impl Keyspace {
         let (from, to) = (self.requested_mode(), target.mode);
         if from.is_voting() && !to.is_voting() {
             let reason = format!(
-                "the groups cannot change from {from} to {to}, even if their change to {from} is not complete; copy the data to a \
-                 new keyspace"
+                "cannot change from {from} to {to}, even while a change to {from} is still in progress; copy the data \
+                 to a new keyspace"
             );
             return Err(value("mode", reason));
         }
@@ -115,7 +115,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether the change in progress waits for the group with this configuration.
+    /// Whether the change in progress must still wait for the group with this configuration, because the group has not
+    /// changed its mode yet or lacks in-sync replicas.
     fn waits_for(&self, group: &GroupConfiguration) -> bool {
         let (now, target) = (&self.options, self.target());
         let members = group.replicas.iter().filter(|node| group.is_in_sync(**node)).count();
@@ -137,7 +138,8 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // Leaving `sync` ends transactions or cannot be cancelled. It therefore begins only when all groups can follow.
+        // A change from `sync` to `async` disables transactions, and one to `raft` or `paxos` cannot be cancelled.
+        // Either change therefore begins only when all groups are ready, with every replica in sync.
         let leaves_sync =
             from == Mode::Sync && (next.is_voting() || (next == Mode::Async && self.options.mode == from));
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
@@ -187,7 +189,7 @@ mod tests {
         alter(keyspace, |spec| spec.mode = Some(mode.into()))
     }
 
-    /// A group that has carried out the last requested change.
+    /// Returns the configuration of a group that has completed the last requested mode change.
     fn group(keyspace: &Keyspace, in_sync: u64) -> GroupConfiguration {
         GroupConfiguration {
             replicas: (1..=in_sync.max(3)).map(NodeId).collect(),
@@ -221,7 +223,7 @@ mod tests {
         assert!(k.continue_alter(&unchanged));
         change_mode(&mut k, "sync").unwrap();
         assert!(k.continue_alter(&unchanged));
-        // A primary with the previous map can still change its group to `async`.
+        // A primary that still uses the previous cluster map can change its group to `async`.
         assert!(!k.continue_alter(&unchanged));
         assert_eq!(k.options, KeyspaceOptions::of(Mode::Async, 3));
         assert!(k.continue_alter(&[group(&k, 3)]));

@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::Server;
 
-/// Number of calls on one connection that the client may cancel before the server has accepted them. Above this limit,
-/// h2 closes the connection with all its calls (`too_many_resets`), because cancelled calls cost the server about 1 KiB
-/// of memory each.
+/// Maximum number of calls on one connection that the client may cancel before the server has accepted them. The limit
+/// exists because each such call costs the server about 1 KiB of memory. Above the limit, h2 closes the connection with
+/// all its calls (`too_many_resets`).
 ///
 /// If a server stalls for some seconds, all calls that timed out in the meantime arrive as cancelled. h2's default of
 /// 20 would treat them as an attack.
@@ -63,15 +63,15 @@ impl Validate for ConnectionsConfig {
             ("connections.pong_within", self.pong_within),
         ];
         match times.into_iter().find(|(_, time)| time.is_zero()) {
-            Some((key, _)) => Err(invalid(key, "the time is 0; use 1s or more")),
+            Some((key, _)) => Err(invalid(key, "must not be 0; use 1s or more")),
             None => Ok(()),
         }
     }
 }
 
 impl ConnectionsConfig {
-    /// A server with keepalive pings. It closes the connections of clients that do not respond. A call that times out
-    /// does not close its connection.
+    /// Returns a server builder with keepalive pings enabled. The server closes the connections of clients that do not
+    /// answer the pings. A call that times out does not close its connection.
     #[must_use]
     pub fn server(&self) -> Server {
         Server::builder()
@@ -99,8 +99,7 @@ impl ConnectionLimits {
     /// # Errors
     /// If the metric is already registered.
     pub fn of(config: &ConnectionsConfig, metrics: &Metrics) -> Result<Self, MetricError> {
-        let help =
-            "New connections closed because the port had connections.max, or the process was short of open files.";
+        let help = "New connections closed because the port reached connections.max or file descriptors ran low.";
         let refused = metrics.counter("fulcrum_connections_refused_total", help, &[])?;
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
@@ -124,8 +123,8 @@ impl ConnectionLimits {
                     max = self.max,
                     open_files_limit = open_files::limit(),
                     suppressed,
-                    "closed a new connection: the port has its maximum number of connections, or the process is short \
-                     of open files; close unused connections, or raise connections.max and the limit on open files \
+                    "closed a new connection: the port is at its connection limit, or the process is low on file \
+                     descriptors; close unused connections, or raise connections.max and the open file limit \
                      (ulimit -n)"
                 );
             }

@@ -1,4 +1,4 @@
-//! Answers calls with a typed error after their deadline.
+//! Returns a typed error for calls that miss their deadline.
 //!
 //! # Guarantees
 //! A call with a `grpc-timeout` gets a response by its deadline. If the service is late, the response is
@@ -6,11 +6,11 @@
 //! because they may already have been forwarded.
 //!
 //! # Implementation
-//! Services normally respond in time on their own ([`timeout::in_time`]). This layer handles responses that are late,
-//! for example on an overloaded machine. tonic's server would end such a call with its own timer, as `CANCELLED`
-//! without details, and no layer outside can change that. This layer therefore runs directly inside tonic's timeout,
-//! without its own timer. When tonic's timer fires, tonic polls the inner service once more before it checks the time.
-//! This layer started its clock slightly earlier, so it already sees the deadline as expired.
+//! Services normally enforce the deadline themselves ([`timeout::in_time`]). This layer handles responses that are
+//! late, for example on an overloaded machine. tonic's timer would end such a call as `CANCELLED` without details, and
+//! no outer layer can change that status. This layer therefore runs directly inside tonic's timeout and has no timer of
+//! its own. When tonic's timer fires, tonic polls the inner service once more before it checks the time. This layer
+//! started its clock slightly earlier, so it already sees the deadline as expired.
 //!
 //! # Limitations
 //! After the response headers, a stream has no deadline. tonic does not limit it either.
@@ -49,7 +49,7 @@ const READS: &[&str] = &[
     "/fulcrum.internal.v1.Shard/Certificates",
 ];
 
-/// Wraps the services of a port.
+/// A layer around the services of a port that returns a typed error if a call misses its deadline.
 #[derive(Clone, Debug)]
 pub struct DeadlineLayer<S> {
     inner: S,
@@ -153,7 +153,7 @@ mod tests {
     use tonic::transport::Server;
     use tonic::{Code, Status};
 
-    /// A service that never responds.
+    /// A fake service that never responds.
     #[derive(Clone)]
     struct Silent;
 
@@ -193,7 +193,7 @@ mod tests {
         address
     }
 
-    /// The status of a call with this timeout.
+    /// Calls `method` with the timeout `time` and returns the status of the response.
     async fn reported(address: SocketAddr, method: &str, time: &str) -> Status {
         let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!(

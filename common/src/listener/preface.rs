@@ -1,4 +1,4 @@
-//! Closes connections if the client does not send the HTTP/2 preface.
+//! Closes a connection if its client does not send the HTTP/2 preface within 10 s.
 //!
 //! The server pings a client only after the preface. Without this timeout, a silent client would occupy one of the
 //! port's connections forever.

@@ -1,6 +1,6 @@
 //! Small files that are replaced as a whole and carry a checksum.
 //!
-//! Content: CRC-32 of the rest (4 bytes, little-endian), then the rest.
+//! A file consists of the CRC-32 of its content (4 bytes, little-endian), followed by the content.
 
 use crate::durable_file;
 use std::fs;

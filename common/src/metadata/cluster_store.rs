@@ -5,7 +5,7 @@
 //! - `groups/<id>/configuration`: the configuration of a group.
 //! - `nodes/<id>`: exists while the node's lease is valid.
 //! - `disks/<id>`: the disk version of a node.
-//! - `placement/...` (`placing`), `tokens` (`tokens`), `founding` and `directories/<id>` (`services/`).
+//! - `placement/...` (module `placing`), `tokens` (module `tokens`), `founding` and `directories/<id>` (`services/`).
 //! - `witnesses/<id>`, `repairs` and `rollback/...`: detection and repair of rollbacks (`rollback`).
 //!
 //! The version of a map or configuration is the revision of its key, so versions never recur. Groups in `raft` and
@@ -57,8 +57,7 @@ pub enum StoreError {
     /// The change may or may not have been applied. Read the current state to find out.
     #[error("the request to the metadata store may have been applied: {0}")]
     Unknown(String),
-    /// The store was restored from an older state. This value cannot change until the store is repaired. The change was
-    /// not applied.
+    /// The store was restored from an older state and rejects this change until it is repaired. Nothing was applied.
     #[error("the change was not applied: {0}")]
     RolledBack(String),
     /// The cluster map does not allow the change.
@@ -104,9 +103,9 @@ impl From<MetadataError> for StoreError {
 /// Result of a compare-and-swap of a group's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasResult {
-    /// The store holds the proposed configuration, which has its new [store version](GroupConfiguration::store_version).
+    /// The swap succeeded. Contains the proposed configuration with its new `store_version`.
     Won(GroupConfiguration),
-    /// The store holds another version. Nothing was changed.
+    /// The stored version is not the expected one, so nothing was changed. Contains the current configuration.
     Lost(GroupConfiguration),
     /// The group no longer exists. Nothing was changed.
     Dropped,
@@ -115,7 +114,7 @@ pub enum CasResult {
 /// A change of the cluster's metadata, as [`ClusterStore::watch`] reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterEvent {
-    /// The new cluster map. Groups that it lacks were dropped.
+    /// The new cluster map. Groups that are missing from it were dropped.
     Map(Arc<ClusterMap>),
     /// The new configuration of a group.
     Configuration(GroupId, GroupConfiguration),
@@ -123,7 +122,7 @@ pub enum ClusterEvent {
     Tokens {
         /// The tokens.
         table: Arc<TokenTable>,
-        /// When the watcher requested the listing that contained the tokens. `None` if the store reported a change.
+        /// When the watcher requested the listing that contained the tokens. `None` if they came from a watch event.
         asked: Option<Instant>,
     },
     /// The store holds tokens that this release cannot read.
@@ -169,8 +168,8 @@ impl ClusterStore {
         };
         let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
         let absent = store.map_unchanged(MapVersion::ZERO);
-        // The map exists after success and after a failed comparison. If the outcome is unknown, the read below checks
-        // whether the map exists.
+        // The map exists whether the transaction succeeded or its comparison failed. If the outcome is unknown, the
+        // read below checks whether the map exists.
         match store.metadata.txn(vec![absent], vec![empty]).await {
             Ok(_) | Err(MetadataError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
@@ -228,7 +227,7 @@ impl ClusterStore {
         read(&reader)
     }
 
-    /// Returns the current map for a change. Splits a map of format 1 first.
+    /// Loads the current map for a change. A map in format 1 is first split into one part per keyspace.
     pub(super) async fn load_map_to_change(&self) -> Result<ClusterMap, StoreError> {
         for _ in 0..MAP_ATTEMPTS {
             let read = |reader: &MapReader| {
@@ -305,8 +304,8 @@ impl ClusterStore {
         options: KeyspaceOptions,
     ) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
         let (live, drained) = self.live_and_drained().await?;
-        // Replicas store their data under the id of the group. If the store is restored from a snapshot, it must not
-        // assign an id that a lost group had. A random gap in the ids prevents that.
+        // Replicas store their data under the id of the group. A store that was restored from a snapshot must not reuse
+        // the id of a group that the snapshot lacks. A random gap in the ids prevents this reuse.
         let gap = u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX);
         let gap = if self.metadata.can_roll_back() { gap } else { 0 };
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
@@ -343,8 +342,8 @@ impl ClusterStore {
             .ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
     }
 
-    /// Removes a keyspace with all its groups. Returns the new map. `drained` states that the groups commit nothing
-    /// more, and that all participants have resolved what the groups had committed.
+    /// Removes a keyspace with all its groups. Returns the new map. `drained` is true if the groups commit no more
+    /// transactions and all participants have resolved the committed ones.
     pub async fn finish_drop(&self, id: KeyspaceId, drained: bool) -> Result<Arc<ClusterMap>, StoreError> {
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             if map.keyspace(id).is_none() {
@@ -376,8 +375,8 @@ impl ClusterStore {
         for _ in 0..MAP_ATTEMPTS {
             let map = self.load_map().await?;
             if map.nodes().get(&node) != Some(&info) {
-                // One transaction adds the node and its lease. Without the lease, a keyspace created in between would
-                // avoid the node.
+                // One transaction adds both the node and its lease key. Otherwise, a keyspace created between the two
+                // writes would treat the node as dead and avoid it.
                 let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
                     map.check_node(node)?;
                     map.set_node(node, info.clone());
@@ -474,8 +473,8 @@ impl ClusterStore {
             .collect()
     }
 
-    /// Replaces a group's configuration if `expected` is its current [store version](GroupConfiguration::store_version).
-    /// Keeps the version in `proposal` only if the group has assigned it.
+    /// Replaces a group's configuration if `expected` is its current `store_version`. Keeps the version in `proposal`
+    /// only if the group assigned it, as `raft` and `paxos` groups do.
     ///
     /// After [`StoreError::Unknown`], the proposal may already be the current configuration or may take effect later.
     /// After any other error, the proposal never takes effect.
@@ -546,7 +545,7 @@ fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
     })
 }
 
-/// Returns the replicas of a new group in an order that makes the first of `replicas` campaign first.
+/// Reorders the replicas of a new group so that `replicas[0]` is the first to campaign.
 ///
 /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. Placement puts the preferred
 /// primary at the front of its list.
@@ -598,10 +597,10 @@ impl Watcher {
         };
         let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
         let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
-        // The metadata key that holds the tokens is missing. An operator has removed it, or the store was restored from
-        // before the first token. All reported tokens are then invalid. If the map is missing too, the store has lost
-        // all its data, which proves nothing about the tokens. The watcher then checks again after the next listing
-        // that contains a map.
+        // If the metadata key of the tokens is missing, an operator has removed it, or the store was restored to a
+        // state before the first token. All reported tokens are then invalid. If the map is missing too, the store has
+        // lost all its data, which proves nothing about the tokens. The watcher then checks again after the next
+        // listing with a map.
         let has_map = is_there(&map_key);
         let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
         self.reported
@@ -614,8 +613,8 @@ impl Watcher {
             let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
             sent.map_err(|_| ReceiverDropped)?;
         }
-        // Apply the map's parts first: the head completes the map. Then report the map before the configurations,
-        // because receivers need the map to use a configuration.
+        // Load the map's parts first, because the map is assembled when its head is reported. Then report the map
+        // before the configurations, because receivers need the map to use a configuration.
         self.map.replace(&listing.entries);
         let (maps, others): (Vec<_>, Vec<_>) = listing.entries.into_iter().partition(|kv| kv.key == map_key);
         for found in maps.iter().chain(&others) {
@@ -625,8 +624,8 @@ impl Watcher {
             Ok(changes) => changes,
             Err(error) => return Ok(error.to_string()),
         };
-        // The store may have been restored from a snapshot since the listing. Its revision is then lower than that of
-        // the listing, and the watch would report nothing until the store catches up.
+        // The store may have been restored from a snapshot since the listing. The store's revision is then lower than
+        // the listing's, and the watch would report nothing until the store reaches that revision again.
         match self.store.metadata.list(&tokens_key).await {
             Ok(now) if now.revision < listing.revision => {
                 return Ok("the metadata store was restored to an earlier state".to_owned());
@@ -646,7 +645,7 @@ impl Watcher {
                 }
                 Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
                     *pause = FIRST_PAUSE;
-                    return Ok("the key of the tokens was deleted".to_owned());
+                    return Ok("the metadata key that stores the tokens was deleted".to_owned());
                 }
                 Some(Ok(WatchEvent::Delete { key, .. })) => {
                     self.map.delete(&key);

@@ -107,7 +107,7 @@ pub async fn next<T>(stream: &mut (impl futures::Stream<Item = T> + Unpin)) -> T
         .expect("the watch ended")
 }
 
-/// Returns the configuration after this node became primary and the only member in sync.
+/// Returns the configuration that results when node `by` becomes primary and the only in-sync replica.
 #[must_use]
 pub fn taken_over(by: u64, current: &GroupConfiguration) -> GroupConfiguration {
     let node = NodeId(by);

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 
 /// Number of changes that a watcher reads before it releases the lock.
 const WATCH_BATCH: usize = 128;
-/// Reason of all errors during a simulated outage.
+/// The error message of all calls during a simulated outage.
 const STOPPED: &str = "the embedded metadata store is stopped";
 
 /// The embedded metadata store. Clones share it.
@@ -49,7 +49,7 @@ struct Inner {
     changed: watch::Sender<Revision>,
 }
 
-/// What a writer decided: to make a change and then respond, or to respond at once.
+/// The decision about a write request: apply a change and then respond, or respond at once without a change.
 enum Decision<T> {
     Write(MetadataChange, T),
     Answer(Result<T, MetadataError>),
@@ -145,7 +145,7 @@ impl EmbeddedMetadata {
         });
     }
 
-    /// Runs a change on a thread that may block, if the store has a file.
+    /// Runs `work` on the blocking thread pool if the store has a file, otherwise on the current thread.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Inner) -> Result<T, MetadataError> + Send + 'static,

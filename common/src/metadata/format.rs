@@ -166,7 +166,7 @@ pub(super) fn encode_configuration(key: &str, config: &GroupConfiguration) -> Re
     encode(key, &stored)
 }
 
-/// Decodes the configuration that the store holds in this revision of the key.
+/// Decodes a stored configuration. `revision` is the revision of its key.
 pub(super) fn decode_configuration(
     key: &str,
     bytes: &[u8],

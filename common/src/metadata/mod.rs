@@ -112,7 +112,7 @@ pub struct Compare {
 }
 
 impl Compare {
-    /// The key still has this revision.
+    /// Creates the condition that `key` still has this revision.
     pub fn new(key: impl Into<String>, mod_revision: Revision) -> Self {
         let key = key.into();
         Self { key, mod_revision }
@@ -260,11 +260,11 @@ pub enum MetadataError {
     Invalid(String),
 }
 
-/// Reason why a watch ended. The watcher must list the keys again and start a new watch from that revision.
+/// Reason why a watch ended. The watcher must list the keys again and start a new watch after the listing's revision.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WatchError {
     /// The store no longer has the requested changes.
-    #[error("the metadata store no longer has the changes up to revision {0}", compacted.0)]
+    #[error("the metadata store has compacted its history up to revision {0}", compacted.0)]
     Compacted {
         /// The store has dropped all changes up to and including this revision.
         compacted: Revision,
@@ -304,7 +304,7 @@ pub trait Metadata: Send + Sync + 'static {
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError>;
 
     /// Returns an explanation if the store was restored from an older state. Callers then read the newest known state
-    /// and can change only part of it. Only [`GuardedMetadata`] detects this.
+    /// and can change only part of it. Only [`GuardedMetadata`] detects such a rollback.
     fn rollback(&self) -> Option<String> {
         None
     }
@@ -316,7 +316,7 @@ pub trait Metadata: Send + Sync + 'static {
     }
 
     /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the
-    /// check that all shard-nodes have reported what they know.
+    /// check that all shard-nodes have reported their copies of the metadata.
     async fn repair(&self, _force: bool) -> Result<Repair, MetadataError> {
         Ok(Repair::default())
     }

@@ -192,8 +192,8 @@ impl ClusterStore {
         }
         let mut changed = map.clone();
         changed.remove_node(node);
-        // The transaction repeats both checks. It fails if a group was given a replica, because that changes the map.
-        // It also fails if the node has started, because the node then has a lease.
+        // The transaction repeats both checks. It fails if a replica was placed on the node meanwhile, because that
+        // changes the map. It also fails if the node has started, because the node then has a lease.
         let no_lease = Compare::new(self.node_key(node), Revision::ABSENT);
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::Delete {
@@ -204,7 +204,7 @@ impl ClusterStore {
         match self.metadata.txn(unchanged, ops).await? {
             TxnOutcome::Succeeded { revision } => Ok(Arc::new(changed.with_version(MapVersion(revision.0)))),
             TxnOutcome::Failed { .. } => Err(StoreError::Unavailable(
-                "the change was not applied, because the cluster map has changed at the same time; retry".to_owned(),
+                "the change was not applied because of a concurrent update to the cluster map; retry".to_owned(),
             )),
         }
     }

@@ -1,7 +1,7 @@
 //! State of a metadata store as of one revision, and its binary encoding.
 //!
-//! The encoding starts with a format byte. The file of the embedded store (`store_file`) and copies of the metadata
-//! (`rollback/copy.rs`) contain it.
+//! The encoding starts with a format byte. It is used in the file of the embedded store (`store_file`) and in copies of
+//! the metadata (`rollback/copy.rs`).
 
 use super::format::millis;
 use super::{KeyValue, LeaseId, Revision};
@@ -97,7 +97,7 @@ mod tests {
         let whole = sample().encode();
         for at in 0..whole.len() {
             assert_eq!(MetadataSnapshot::decode(&whole[..at]), None, "{at} bytes");
-            // The changed bytes may still be a valid snapshot.
+            // The changed bytes may still be a valid snapshot, so check only that decoding does not panic.
             let mut changed = whole.clone();
             changed[at] = 0xff;
             let _ = MetadataSnapshot::decode(&changed);

@@ -35,7 +35,7 @@ pub(super) struct MetadataState {
     leases: BTreeMap<LeaseId, Lease>,
     next_lease: LeaseId,
     history: VecDeque<WatchEvent>,
-    /// Revision up to which changes were dropped from `history`, inclusive.
+    /// Changes up to and including this revision were dropped from `history`.
     compacted: Revision,
 }
 

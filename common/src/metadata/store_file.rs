@@ -1,8 +1,8 @@
-//! File of the embedded store. Every change replaces it as a whole, with two syncs of the disk.
+//! File of the embedded store. Every change replaces the whole file and needs two fsyncs.
 //!
-//! This suits clusters in one process. Their metadata has a few KB and changes only if a node starts or stops, a group
-//! fails over or changes its members, or an operator changes something. In addition, each node that receives writes
-//! records a disk version every 5 s. Lease renewals do not change the file.
+//! This design suits single-process clusters. Their metadata has a few KB. It changes only if a node starts or stops, a
+//! group fails over or changes its members, or an operator changes something. In addition, each node that receives
+//! writes records a disk version every 5 s. Lease renewals do not change the file.
 //!
 //! Content: a line with the format number and the cluster's id, then a [`MetadataSnapshot`].
 

@@ -31,7 +31,8 @@ struct HeadV2 {
     nodes: BTreeMap<u64, NodeV1>,
     next_keyspace: u64,
     next_group: u64,
-    /// Runs of consecutive ids of removed groups that were drained before their removal: `(first group, length)`.
+    /// Groups that were removed after all their commits were resolved, as ranges of consecutive ids: `(first group,
+    /// length)`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     drained: Vec<(u64, u64)>,
 }
@@ -145,9 +146,10 @@ impl MapKeys {
 pub(super) struct MapReader {
     keys: MapKeys,
     /// The parts as stored. The reader compares values, not revisions, because a store that was restored from a
-    /// snapshot assigns revisions again.
+    /// snapshot reuses revisions.
     parts: BTreeMap<KeyspaceId, Bytes>,
-    /// Nodes and next ids from the head. Keyspaces and groups from all readable parts.
+    /// The assembled map. Its nodes and next ids come from the head, and its keyspaces and groups from all readable
+    /// parts.
     map: ClusterMap,
     head: Head,
     /// Parts that cannot be read. While there are any, [`Self::map`] returns an error. With an incomplete map, nodes
@@ -159,7 +161,7 @@ pub(super) struct MapReader {
 enum Head {
     Missing,
     Unreadable(StoreError),
-    /// Format 1. All parts are ignored.
+    /// A head in format 1, which contains the whole map. All parts are ignored.
     Whole(Box<ClusterMap>),
     Split,
 }
@@ -328,7 +330,7 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         position.ok_or_else(|| {
             corrupt(
                 key,
-                format!("slot {slot} is in {group}, which the keyspace does not have"),
+                format!("slot {slot} maps to {group}, which is not a group of this keyspace"),
             )
         })
     });
@@ -364,7 +366,7 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
     let slots = slots.and_then(SlotTable::new).ok_or_else(|| {
         corrupt(
             key,
-            format!("the slots of keyspace '{}' do not cover the table", stored.name),
+            format!("the slot table of keyspace '{}' is incomplete", stored.name),
         )
     })?;
     let initial_mode = stored.initial_mode.map(|mode| mode.parse()).transpose();
@@ -408,7 +410,7 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
         let slots = SlotTable::from_ranges(&ranges).ok_or_else(|| {
             corrupt(
                 key,
-                format!("the slots of keyspace '{}' do not cover the table", stored.name),
+                format!("the slot table of keyspace '{}' is incomplete", stored.name),
             )
         })?;
         map.insert_keyspace(Keyspace {

@@ -97,7 +97,7 @@ impl ClusterStore {
             }
         }
         Err(StoreError::Unavailable(
-            "the change was not applied, because the tokens kept changing; retry".to_owned(),
+            "the change was not applied because of repeated concurrent updates to the tokens; retry".to_owned(),
         ))
     }
 }

@@ -49,30 +49,32 @@ mod cut_step {
 /// A command of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Write requests, at least one. Several requests are coalesced: they write different keys, and each is evaluated
-    /// on its own. The positions that their clients have seen were checked before and are not stored.
+    /// One or more write requests. Multiple requests form a coalesced request: they write different keys, and each is
+    /// evaluated on its own. Each request carries the log position that its client has seen. That position is checked
+    /// before the command is proposed and is not stored.
     Write(Vec<WriteRequest>),
-    /// A transaction that touches only this group. The position that its client has seen was checked before and is not
-    /// stored.
+    /// A transaction that touches only this group. Before the primary proposes the command, it checks that its history
+    /// contains the log position that the client has seen. The entry does not store that position.
     Transact {
         /// This group.
         at: Participant,
         /// The transaction.
         request: Box<Transact>,
     },
-    /// Prepares a transaction. The position that its client has seen was checked before and is not stored.
+    /// Prepares a transaction. Before the primary proposes the command, it checks that its history contains the log
+    /// position that the client has seen.
     Prepare {
         /// The transaction's part in this group.
         request: Box<PrepareRequest>,
-        /// An older transaction that waits for a lock which this prepare would take first. If set, this prepare is
-        /// rejected.
+        /// An older transaction that is waiting for one of the locks that this prepare needs. If set, the prepare is
+        /// rejected, so it cannot take the lock ahead of the older transaction.
         give_way: Option<TransactionId>,
     },
     /// Records an abort, unless a decision exists.
     Decide(Decide),
     /// Applies decisions to prepared transactions.
     Resolve(Vec<Resolution>),
-    /// Marks commits as resolved by all participants.
+    /// Records that all participants have resolved these committed transactions.
     Forget(Vec<TransactionId>),
     /// A step of a backup cut.
     Cut(CutStep),
@@ -128,8 +130,8 @@ impl Command {
         }
     }
 
-    /// Returns the writes that this entry itself applies. Writes of a transaction that is decided elsewhere are not
-    /// included.
+    /// Returns the writes that this command itself applies. Excludes the writes of a prepare whose transaction is
+    /// decided by another group.
     #[must_use]
     pub fn into_writes(self) -> Vec<WriteOp> {
         self.into_keyed_writes().into_iter().map(|(_, op)| op).collect()
@@ -201,7 +203,7 @@ pub fn writes_of(part: &Part) -> Vec<WriteOp> {
     part.writes.iter().map(op).collect()
 }
 
-/// Encodes format, kind and the content that `fill` writes.
+/// Encodes the format byte and `kind`, followed by the content that `fill` writes.
 fn headed(kind: u8, fill: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut buffer = BytesMut::with_capacity(128);
     buffer.put_u8(FORMAT);

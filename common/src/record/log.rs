@@ -1,4 +1,5 @@
-//! Encoding of log entries, positions and group configurations. The disk and messages between replicas share it.
+//! Encoding of log entries, positions and group configurations. It is the same on disk and in messages between
+//! replicas.
 
 use super::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
 use bytes::{BufMut, BytesMut};

@@ -1,4 +1,5 @@
-//! Binary encoding of everything that Fulcrum stores, of messages between replicas, and of commands to them.
+//! Binary encoding of everything that Fulcrum stores, of messages between replicas, and of the commands that replicas
+//! execute.
 //!
 //! Numbers use 7 bits per byte, lowest bits first. Byte strings and lists begin with their length. [`Decoder`] reads
 //! what the `put_` functions write. It trusts no input: it never panics, and never allocates memory for a length before
@@ -60,7 +61,7 @@ pub fn put_list<T>(buffer: &mut BytesMut, items: &[T], put: impl Fn(&mut BytesMu
     }
 }
 
-/// Writes whether there is a value, then the value.
+/// Writes a presence flag, then the value if there is one.
 pub fn put_option<T>(buffer: &mut BytesMut, value: Option<T>, put: impl FnOnce(&mut BytesMut, T)) {
     buffer.put_u8(u8::from(value.is_some()));
     if let Some(value) = value {

@@ -1,4 +1,4 @@
-//! Encoding of writes: idempotency keys, conditions and changes.
+//! Encoding of writes: idempotency keys, conditions and mutations.
 
 use super::{Decoder, Malformed, put_bytes, put_varint};
 use crate::key::bytes_of;

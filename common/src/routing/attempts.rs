@@ -1,4 +1,4 @@
-//! The decision table of one request: where to send it, and how to handle the result.
+//! The retry policy of one request: where to send it, and how to handle each result.
 
 use super::view::RoutingView;
 use fulcrum_types::{ErrorAction, GroupId, Level, LogPosition, NodeId, RequestError};
@@ -8,9 +8,9 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// How long a request is retried while the group has too few in-sync replicas. A failover ends within this time, an
-/// outage does not. The time starts with the first such error. Before that error, the group may have had no primary,
-/// which does not mean that replicas are missing.
+/// How long a request is retried while the group has too few in-sync replicas. This is long enough for a failover, but
+/// not for an outage. The timeout starts at the first such error, not at the start of the request. Earlier attempts may
+/// have failed only because the group had no primary.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether an error of a coalesced request may concern only one of its operations. Each operation must then be
@@ -35,8 +35,8 @@ pub enum RequestKind {
     ReadAtPrimary(Level),
     /// A write.
     Write {
-        /// Whether the write can be repeated safely, because the group recognises repetitions (for example by an
-        /// idempotency key).
+        /// Whether the write can be retried safely, because the group detects duplicates (for example by an idempotency
+        /// key).
         idempotent: bool,
     },
 }
@@ -98,7 +98,7 @@ pub enum AttemptError {
 pub enum Next {
     /// Send the request to this node.
     Send(NodeId),
-    /// Wait for this time or until the view changes, then call [`Attempts::next`].
+    /// Wait for this duration or until the routing view changes, then call [`Attempts::next`].
     Pause(Duration),
     /// Return this error to the caller.
     Fail(RequestError),
@@ -120,15 +120,15 @@ pub struct Attempts {
     hint: Option<NodeId>,
     /// Nodes that failed to serve the request since the last pause.
     unable: Vec<NodeId>,
-    /// Time since the start of the request at which a group first reported too few in-sync replicas.
+    /// Time from the start of the request until the group first reported too few in-sync replicas.
     short_since: Option<Duration>,
     last: Option<Box<RequestError>>,
     /// The error to return if no other replica still has the requested log entries or backup state.
     gone: Option<Box<RequestError>>,
-    /// Since the last pause, a replica has reported that no majority of its group answers it. This is the final error
-    /// if no other replica responds.
+    /// The `NoMajority` error, if a replica has returned one since the last pause. It becomes the final error if no
+    /// other replica responds.
     no_majority: Option<Box<RequestError>>,
-    /// Whether a replica has responded with another error since the last pause.
+    /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
     others_respond: bool,
 }
 
@@ -154,7 +154,7 @@ impl Attempts {
         }
     }
 
-    /// Marks a coalesced request. It ends with the first error that may concern only one of its operations.
+    /// Marks the request as coalesced. It then fails at the first error that may concern only one of its operations.
     #[must_use]
     pub fn coalesced(self) -> Self {
         Self {

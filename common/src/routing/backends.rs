@@ -29,15 +29,15 @@ use tonic::transport::{Channel, Endpoint};
 const QUEUE: usize = 4096;
 /// Maximum number of batches that wait in the transport.
 const BATCHES_IN_FLIGHT: usize = 8;
-/// After a failed connection attempt, all requests to the node fail immediately for this time, so that they do not pile
-/// up.
+/// After a failed connection attempt, all requests to the node fail immediately for this duration. This keeps requests
+/// from piling up.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for the node to accept a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// Interval between checks for requests whose time is up.
+/// Interval between checks for timed-out requests.
 const SWEEP: Duration = Duration::from_millis(25);
 
 /// A client of a node's internal service. It authenticates with the cluster's internal secret.
@@ -59,7 +59,7 @@ pub struct Attempt<'a> {
     pub trace: Option<TraceContext>,
 }
 
-/// A request to a node that also handles its response.
+/// Supplies a request for a node and handles the response.
 pub trait ResponseHandler: Send + 'static {
     /// Returns the request. Called at most once, before [`Self::answered`].
     fn attempt(&self) -> Attempt<'_>;
@@ -94,9 +94,10 @@ impl ResponseHandler for Call {
     }
 }
 
-/// Connections to all shard-nodes, each created on first use. The default is unencrypted.
+/// Connections to all shard-nodes, each created on first use. `Backends::default` uses unencrypted connections.
 ///
-/// The connections' tasks run on the runtime that first uses them. Do not share this between runtimes.
+/// Each connection's task runs on the runtime that first uses the connection. Do not share a `Backends` between
+/// runtimes.
 #[derive(Clone, Default)]
 pub struct Backends {
     dialer: Dialer,
@@ -127,7 +128,7 @@ impl Backends {
         }
     }
 
-    /// Sends a request to a node and waits for the result, at the latest until shortly after `give_up`.
+    /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
     pub async fn call(&self, node: NodeId, address: &str, attempt: Attempt<'_>) -> Outcome {
         let (answer, answered) = oneshot::channel();
         let call = Call {
@@ -346,8 +347,8 @@ impl Outbox {
         !self.state().unanswered.is_empty()
     }
 
-    /// Fails requests whose time is up. The node may be paused or partitioned. A request that was not sent yet stays
-    /// encoded in the batch and can still be sent, so it also counts as lost.
+    /// Fails requests that have timed out. The node may be paused or partitioned. An unsent request stays encoded in
+    /// the batch and may still be sent, so it also fails as `Lost`.
     fn give_up(&self) {
         let now = Instant::now();
         let late = AttemptError::Lost(format!("{} did not answer in time", self.node));
@@ -473,7 +474,7 @@ mod tests {
         }
     }
 
-    /// Submits a write of about 1 MiB under the given number.
+    /// Submits a write of about 1 MiB. `number` identifies its outcome in `ended`.
     fn submit(outbox: &Outbox, ended: &Ended, number: u64) {
         let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; 1 << 20]));
         let request = GroupRequest {

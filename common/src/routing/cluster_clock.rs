@@ -1,9 +1,9 @@
 //! The cluster's time. Routers and coordinators use it to issue client ids and to check transaction ids.
 //!
 //! Groups judge the age of a request by their replicated time. Replicated time never goes back, so it stays ahead after
-//! a wrong wall clock was corrected. A timestamp from a corrected wall clock would then be rejected as too old.
-//! [`ClusterClock`] therefore asks the shard-nodes for the time of their groups and advances it by the monotonic clock.
-//! It shows the machine's wall clock only until some group's time is known.
+//! a fast wall clock is corrected. A timestamp from the corrected wall clock would then be rejected as too old.
+//! [`ClusterClock`] therefore asks the shard-nodes for the time of their groups and advances that time by the monotonic
+//! clock. It returns the machine's wall clock time only until some group's time is known.
 
 use super::{Backends, RoutingTable};
 use crate::Clock;
@@ -26,7 +26,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum time that [`ClusterClock::refreshed`] waits.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a reading counts after its shard-node has stopped answering.
+/// How long a shard-node's last reported times are still used after the node stops responding.
 const READING_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The lowest and the highest replicated time of one shard-node's groups, in milliseconds since the Unix epoch.
@@ -38,8 +38,8 @@ struct GroupTimes {
 }
 
 /// Returns the newest replicated time of any group, so that no group rejects an id issued at that time as too old.
-/// Ignores a group that is more than [`MAX_GROUP_TIME_SPREAD`] ahead of the slowest one, because no timestamp would suit
-/// both.
+/// Ignores a group that is more than [`MAX_GROUP_TIME_SPREAD`] ahead of the group with the oldest time, because no
+/// timestamp would be valid in both.
 fn newest_time(readings: impl Iterator<Item = GroupTimes>, now: Mono) -> Option<u64> {
     let passed = |reading: &GroupTimes| millis(now.since(reading.read_at));
     let times = readings.flat_map(|reading| {
@@ -58,10 +58,10 @@ fn millis(duration: Duration) -> u64 {
 /// A clock whose wall time is the groups' replicated time. Its monotonic time is the machine's.
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
-    /// A replicated time in milliseconds since the Unix epoch, and when it was current.
+    /// A replicated time in milliseconds since the Unix epoch, and the monotonic time at which it was current.
     anchor: RwLock<Option<(u64, Mono)>>,
     readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
-    /// Triggers the next round immediately.
+    /// Wakes the polling loop, which then queries the shard-nodes immediately.
     wanted: Notify,
     /// Number of completed rounds.
     rounds: watch::Sender<u64>,
@@ -100,8 +100,8 @@ impl ClusterClock {
         }
     }
 
-    /// Waits until the time has been queried again, at most 500 ms. Use it before issuing timestamps that clients keep:
-    /// a jump of the wall clocks may have advanced the groups' time since the last round.
+    /// Triggers a new query of the groups' time and waits up to 500 ms for it. Call this before issuing timestamps that
+    /// clients keep. A jump of the wall clocks may have advanced the groups' time since the last round.
     pub async fn refreshed(&self) {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();

@@ -8,8 +8,8 @@ use crate::metadata::{ClusterEvent, ClusterStore};
 use futures::StreamExt;
 use std::sync::Arc;
 
-/// Follows the store forever. `newer` sees every map before it is used for routing. `guard` gets every change of the
-/// access tokens.
+/// Watches the store forever and applies its changes to `table`. Calls `newer` with every map before the map is used
+/// for routing. Passes every change of the access tokens to `guard`.
 pub async fn follow(
     store: ClusterStore,
     table: Arc<RoutingTable>,

@@ -1,5 +1,5 @@
-//! Requests in flight. A request needs no task and no timer of its own while it succeeds. After a failed attempt, it
-//! continues in a new task.
+//! Requests in flight. The first attempt of a request needs no task or timer of its own. If that attempt fails, the
+//! request continues in a new task.
 
 use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
 use super::request::not_in_map;
@@ -28,7 +28,8 @@ pub trait RequestOwner: Send + Sized + 'static {
     /// Notes that the first attempt failed.
     fn first_failed(&mut self, _node: NodeId, _failure: &AttemptError) {}
 
-    /// Receives the result, with the first node and the time since the request was submitted. Called exactly once.
+    /// Receives the result. `first` is the node of the first attempt, and `took` is the time since the request was
+    /// submitted. Called exactly once.
     fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration);
 }
 

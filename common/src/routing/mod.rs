@@ -2,11 +2,11 @@
 //! Routers, coordinators, smart clients and shard-nodes that call other groups share this code.
 //!
 //! - [`RoutingView`] - a consistent snapshot of the cluster map and of each group's last known primary.
-//! - [`Attempts`] - the decision table of one request. It names the next node, a pause, or the error for the caller. It
-//!   repeats a request only if an earlier attempt was certainly not applied, if the request changes nothing, or if it
+//! - [`Attempts`] - the retry policy of one request. It returns the next node, a pause, or the error for the caller. It
+//!   retries a request only if the earlier attempt was certainly not applied, if the request changes nothing, or if it
 //!   carries an idempotency key. [`RoutingView`] and [`Attempts`] do no I/O.
-//! - [`Backends`] - the streams to shard-nodes. A [`RoutedRequestRef`] is a request that is sent over them as
-//!   [`Attempts`] decides. An [`InFlightRequest`] does this without a task until an attempt fails.
+//! - [`Backends`] - the streams to shard-nodes. A [`RoutedRequestRef`] sends a request over these streams and retries
+//!   as [`Attempts`] decides. An [`InFlightRequest`] does the same, but needs no task until an attempt fails.
 //! - [`GroupClient`] - calls a group without knowing its primary. [`StreamedGroupClient`] implements it.
 //! - [`follow()`] - updates the view from the metadata store.
 //! - [`ClusterClock`] - shows the groups' replicated time. Use it for timestamps that groups will check.

@@ -140,7 +140,7 @@ pub fn not_in_map(node: NodeId) -> AttemptError {
 /// Returns the decoded response.
 ///
 /// # Errors
-/// The response is encoded for a client and cannot be read here.
+/// The response is encoded for passthrough to a client, so this server cannot use it.
 pub fn understood(reply: Reply) -> Result<Answered, RequestError> {
     match reply {
         Reply::Answered(answered) => Ok(*answered),

@@ -42,13 +42,13 @@ fn kind(operation: &Operation) -> RequestKind {
         Operation::Write(requests) => RequestKind::Write {
             idempotent: requests.iter().all(|request| request.idempotency.is_some()),
         },
-        // Any replica may report a decision. A replica that knows none redirects to the primary.
+        // Any replica may report a decision. A replica that does not know the decision redirects to the primary.
         Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
         Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
         Operation::Cut(CutOperation::Step(_)) => RequestKind::Write { idempotent: true },
-        // Only replicas that pinned the state can serve this. The others redirect.
+        // Only replicas with a pinned snapshot can serve these operations. Other replicas redirect.
         Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
-        // The group recognises a repetition by the transaction's id.
+        // The group detects duplicates by the transaction's id.
         Operation::Transaction(_) => RequestKind::Write { idempotent: true },
     }
 }
@@ -98,7 +98,7 @@ impl GroupClient for StreamedGroupClient {
     }
 }
 
-/// A request in flight, and what to do with its response.
+/// A request in flight, with the callback for its response.
 struct CallInFlight {
     groups: Arc<StreamedGroupClient>,
     request: GroupCall,

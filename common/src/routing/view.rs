@@ -148,7 +148,7 @@ impl RoutingTable {
     /// Sets a group's primary, unless one of the same or a later epoch is known.
     pub fn set_primary(&self, group: GroupId, primary: Primary) {
         let is_newer = |view: &RoutingView| view.primary(group).is_none_or(|known| known.epoch < primary.epoch);
-        // Check first, because a change copies the view.
+        // Check under the read lock first, because `change` may copy the view.
         if !is_newer(&self.view()) {
             return;
         }
@@ -161,8 +161,8 @@ impl RoutingTable {
         });
     }
 
-    /// Takes the group's primary from the receipt of its response. The metadata store reports a failover later, and
-    /// groups in `raft` and `paxos` fail over without the store.
+    /// Updates the group's primary from the receipt of a response. The metadata store reports a failover only later,
+    /// and groups in `raft` and `paxos` fail over without the store.
     pub(super) fn learn_primary(&self, reply: &Reply) {
         let claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
         let claims = match reply {

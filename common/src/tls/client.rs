@@ -52,8 +52,9 @@ impl ClientTls {
         })
     }
 
-    /// Configuration from the current contents of the files. If they cannot be used, logs a warning and returns the
-    /// previous configuration. Reads files, so call it only to open a connection.
+    /// Returns the configuration built from the current contents of the files. If the contents are invalid or
+    /// unreadable, logs a warning and returns the previous configuration. Reads files, so call it only to open a
+    /// connection.
     #[must_use]
     pub fn config(&self) -> Arc<ClientConfig> {
         let contents = self.files.read();

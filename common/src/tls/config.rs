@@ -18,22 +18,22 @@ pub struct TlsConfig {
     /// Private key of that certificate (PEM).
     pub key: Option<PathBuf>,
     /// Certificate of the authority that signs certificates for servers, services and clients (PEM). The file can
-    /// contain several authorities while one replaces another.
+    /// contain several authorities during a CA rotation.
     pub ca: Option<PathBuf>,
     /// Whether clients of a router must present a certificate.
     pub client_certificates: ClientCertificates,
-    /// Allows clients with a certificate of the authority to use the client API of shard-nodes and coordinators.
+    /// Allows clients with a CA-signed certificate to use the client API of shard-nodes and coordinators.
     pub direct_clients: bool,
     /// DNS name that identifies the cluster's own processes. Their certificates must contain it.
     pub service_name: String,
-    /// Name to expect in servers' certificates, instead of the host that is connected to.
+    /// Name to expect in a server's certificate, instead of the host name in the server's address.
     pub server_name: Option<String>,
     /// Encrypts the metrics port, too.
     pub metrics: bool,
     /// Interval at which the files are checked for changes.
     #[serde(with = "duration")]
     pub reload_every: Duration,
-    /// Warns this long before this process's own certificate expires.
+    /// How long before the expiry of its own certificate this process starts to log warnings.
     #[serde(with = "duration")]
     pub warn_before: Duration,
 }
@@ -42,7 +42,7 @@ pub struct TlsConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientCertificates {
-    /// A client must present a certificate of the authority.
+    /// A client must present a certificate signed by the authority.
     #[default]
     Required,
     /// A client may connect without a certificate. If it presents one, the authority must have signed it.
@@ -92,7 +92,7 @@ impl Validate for TlsConfig {
         if self.reload_every.is_zero() {
             return Err(invalid(
                 "tls.reload_every",
-                "with 0, the files are read without a pause; use 1s or more",
+                "with 0, the certificate files are reloaded continuously; use 1s or more",
             ));
         }
         check_role_name(&self.service_name).map_err(|reason| invalid("tls.service_name", reason))?;

@@ -1,8 +1,8 @@
 //! Outgoing connections. With `[tls]` they are always encrypted, without a fallback to plain text.
 //!
 //! In TLS 1.3, the client completes its handshake before the server has checked the client's certificate. If the server
-//! rejects it, an alert arrives instead of the first response. A connection therefore reports the first data that it
-//! receives from the server, or the error.
+//! rejects the certificate, an alert arrives instead of the first response. A connection therefore reports the outcome
+//! of its first read to a callback.
 
 use super::explain::not_connected;
 use super::live::Tls;
@@ -30,10 +30,10 @@ type FirstDataReport = Box<dyn FnOnce(Result<(), String>) + Send>;
 /// starts with this byte.
 const TLS_ALERT: u8 = 0x15;
 
-/// A connection that reports the first data from the server.
+/// A connection that reports the outcome of its first read to a callback.
 pub struct Heard<S> {
     stream: S,
-    /// Receives the report. `None` after the first read.
+    /// The callback for the outcome of the first read. `None` after that read.
     heard: Option<FirstDataReport>,
 }
 
@@ -44,7 +44,7 @@ pub type Encrypted = Heard<Box<TlsStream<TcpStream>>>;
 /// first data arrives, or with the reason why none did. Does not call `heard` if the connection is dropped earlier.
 ///
 /// # Errors
-/// Describes the cause and what the user can do about it.
+/// The handshake failed. The message describes the cause and what the user can do about it.
 pub async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -73,7 +73,7 @@ fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), String> {
         (Err(error), _) => Err(not_connected(error)),
         (Ok(()), None) => Err(not_connected(&io::ErrorKind::UnexpectedEof.into())),
         (Ok(()), Some(&TLS_ALERT)) => {
-            Err("the server accepts only TLS; use https:// and set its authority (--tls-ca)".to_owned())
+            Err("the server accepts only TLS; use https:// and set its CA (--tls-ca)".to_owned())
         }
         (Ok(()), Some(_)) => Ok(()),
     }
@@ -168,7 +168,7 @@ impl Dialer {
 /// Opens the TLS connections of a channel.
 struct Connector {
     tls: Arc<Tls>,
-    /// Receives the report of the first connection.
+    /// Receives the outcome of the first read on the channel's first connection.
     heard: Option<oneshot::Sender<Result<(), String>>>,
 }
 
@@ -203,7 +203,7 @@ async fn dial(
         if let Err(reason) = &word {
             of_word.log_failure(&to, reason);
         }
-        // Usually nothing waits for this report.
+        // Only `Dialer::now` waits for this outcome, so there is usually no receiver.
         let _ = waits.map(|waits| waits.send(word));
     };
     handshake(tls.client(), name, stream, heard).await.map_err(|reason| {
@@ -231,7 +231,7 @@ mod tests {
     use std::path::Path;
     use tonic::service::Routes;
 
-    /// An authority that signs certificates for the processes of a test.
+    /// A test certificate authority that signs certificates for the processes of a test.
     struct Authority {
         folder: tempfile::TempDir,
         issuer: Issuer<'static, KeyPair>,
@@ -249,7 +249,7 @@ mod tests {
             Self { folder, issuer }
         }
 
-        /// TLS of a process with this DNS name in its certificate.
+        /// Returns the `Tls` of a process whose certificate contains the DNS name `role`.
         fn process(&self, role: &str) -> Arc<Tls> {
             let file = |name: &str| self.folder.path().join(format!("{role}-{name}"));
             let mut params = CertificateParams::new([role.to_owned(), "127.0.0.1".to_owned()]).unwrap();
@@ -272,7 +272,7 @@ mod tests {
         std::fs::write(path, text).unwrap();
     }
 
-    /// Runs a server that accepts every client with a certificate of the authority. Returns its endpoint.
+    /// Runs a server that accepts every client with a CA-signed certificate. Returns its endpoint.
     async fn serving(tls: &Arc<Tls>) -> Endpoint {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();

@@ -9,7 +9,7 @@ use std::io;
 /// Why a server rejected a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HandshakeFailure {
-    /// Value of the metric's label `reason`. There are few different values.
+    /// Value of the metric's `reason` label. The label has low cardinality.
     pub(super) reason: &'static str,
     /// Text for the log.
     pub(super) message: &'static str,
@@ -23,10 +23,8 @@ const fn failure(reason: &'static str, message: &'static str) -> HandshakeFailur
 pub(super) const TOO_SLOW: HandshakeFailure =
     failure("timeout", "the client did not complete the TLS handshake in time");
 /// The handshake was dropped in favour of newer ones.
-pub(super) const CROWDED_OUT: HandshakeFailure = failure(
-    "overload",
-    "too many handshakes were in flight, and this one was the oldest",
-);
+pub(super) const CROWDED_OUT: HandshakeFailure =
+    failure("overload", "too many concurrent TLS handshakes; dropped the oldest");
 /// The client closed the connection before it completed the handshake. Port probes do this.
 pub(super) const HUNG_UP: HandshakeFailure = failure(
     "hung_up",
@@ -52,7 +50,7 @@ pub(super) fn handshake_failure(error: &io::Error) -> HandshakeFailure {
         Error::NoApplicationProtocol => failure("protocol", "the client does not support the protocol of this port"),
         Error::NoCertificatesPresented => failure(
             "no_certificate",
-            "the client presented no certificate; give it one of the authority in tls.ca",
+            "the client presented no certificate; give it one signed by the CA in tls.ca",
         ),
         Error::InvalidCertificate(error) => of_certificate(error),
         Error::AlertReceived(alert) => of_alert_from_client(*alert),
@@ -81,7 +79,8 @@ fn of_certificate(error: &CertificateError) -> HandshakeFailure {
         ),
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => failure(
             "wrong_purpose",
-            "the client's certificate is not valid for clients; issue it with the usage clientAuth",
+            "the client's certificate does not allow client authentication; reissue it with extended key usage \
+             clientAuth",
         ),
         _ => failure("bad_certificate", "the client's certificate cannot be verified"),
     }
@@ -91,7 +90,7 @@ fn of_alert_from_client(alert: AlertDescription) -> HandshakeFailure {
     match alert {
         AlertDescription::UnknownCA | AlertDescription::DecryptError => failure(
             "refused_by_caller",
-            "the client does not trust this server's certificate; give it the authority in tls.ca",
+            "the client does not trust this server's certificate; configure the client with the CA in tls.ca",
         ),
         AlertDescription::CertificateExpired => failure(
             "refused_by_caller",
@@ -99,11 +98,12 @@ fn of_alert_from_client(alert: AlertDescription) -> HandshakeFailure {
         ),
         AlertDescription::BadCertificate => failure(
             "refused_by_caller",
-            "the client connected to a name that this server's certificate lacks; issue tls.cert with that name",
+            "the client used a host name that is not in this server's certificate; reissue tls.cert with that \
+             name",
         ),
         AlertDescription::AccessDenied => failure(
             "refused_by_caller",
-            "the client has another tls.service_name than this server; set the same name everywhere",
+            "the client's tls.service_name differs from this server's; set the same name everywhere",
         ),
         _ => failure("refused_by_caller", "the client rejected the connection; see its log"),
     }
@@ -149,12 +149,12 @@ fn of_server_certificate(error: &CertificateError) -> &'static str {
              --tls-ca)"
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "the server's certificate is valid for other names; connect to one of them, or set the expected name \
-             (tls.server_name, --tls-server-name)"
+            "the server's certificate is valid for other names; connect to a name in the certificate, or set the \
+             expected name (tls.server_name, --tls-server-name)"
         }
         CertificateError::ApplicationVerificationFailure => {
-            "the server's certificate lacks the name in tls.service_name, so it is not a process of the cluster; check \
-             the address, and set the same tls.service_name everywhere"
+            "the server's certificate lacks the name in tls.service_name, so the server is not part of this cluster; \
+             check the address, and set the same tls.service_name everywhere"
         }
         _ => "the server's certificate cannot be verified",
     }
@@ -163,10 +163,11 @@ fn of_server_certificate(error: &CertificateError) -> &'static str {
 fn of_alert_from_server(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRequired => {
-            "the server requires a certificate; set one and its key (tls.cert and tls.key, --tls-cert and --tls-key)"
+            "the server requires a certificate; set a client certificate and its key (tls.cert and tls.key, \
+             --tls-cert and --tls-key)"
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "the server does not trust the client's certificate; use a certificate of the server's authority"
+            "the server does not trust the client's certificate; use one signed by the server's CA"
         }
         AlertDescription::CertificateExpired => {
             "the server rejected the client's certificate as expired or not valid yet; renew it, or correct the clocks"
@@ -176,7 +177,8 @@ fn of_alert_from_server(alert: AlertDescription) -> &'static str {
              the server"
         }
         AlertDescription::UnsupportedCertificate => {
-            "the client's certificate is not valid for clients; issue it with the usage clientAuth"
+            "the client's certificate does not allow client authentication; reissue it with extended key usage \
+             clientAuth"
         }
         AlertDescription::ProtocolVersion => "the server does not support this client's TLS version",
         _ => "the server rejected the connection; see its log",
@@ -199,7 +201,8 @@ pub(super) fn own_certificate(error: &Error) -> String {
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => {
-            "the certificate must be valid for servers and clients; issue it with the usages serverAuth and clientAuth"
+            "the certificate must allow server and client authentication; reissue it with extended key usages \
+             serverAuth and clientAuth"
         }
         _ => "the certificate cannot be used",
     };

@@ -39,7 +39,7 @@ impl HandshakeFailures {
 
     pub(super) fn record(&self, peer: SocketAddr, failure: HandshakeFailure, error: &dyn std::fmt::Display) {
         self.count.with_label_values(&[failure.reason]).inc();
-        // Port probes always end this way.
+        // Port probes always hang up before the handshake, so log this only at debug level.
         if failure == HUNG_UP {
             return tracing::debug!(%peer, %error, "a connection ended before the TLS handshake was complete");
         }
@@ -50,7 +50,7 @@ impl HandshakeFailures {
             tracing::warn!(
                 suppressed,
                 reason = failure.reason,
-                "rejected more connections without logging them; see fulcrum_tls_refused_total"
+                "suppressed log lines about rejected connections; see fulcrum_tls_refused_total"
             );
         }
         tracing::warn!(%peer, reason = failure.reason, %error, "rejected a connection: {}", failure.message);

@@ -65,13 +65,13 @@ impl Tls {
         Ok(Some(tls))
     }
 
-    /// Encrypts connections to a port of this service.
+    /// Returns the TLS acceptor for a port of this service.
     #[must_use]
     pub fn acceptor(self: &Arc<Self>, port: Port) -> Acceptor {
         Acceptor::new(self.clone(), port)
     }
 
-    /// Encrypts connections to the metrics port, if `tls.metrics` is set.
+    /// Returns the TLS acceptor for the metrics port, if `tls.metrics` is set.
     #[must_use]
     pub fn of_metrics(self: &Arc<Self>) -> Option<Acceptor> {
         self.config.metrics.then(|| self.acceptor(Port::Metrics))
@@ -149,17 +149,17 @@ fn read(config: &TlsConfig) -> Result<Contents, ConfigError> {
     Contents::read(ca, Some((cert, key)))
 }
 
-/// Tracks which contents of the files were already reported.
+/// Tracks, by fingerprint, which file contents are in use and which invalid contents were already logged.
 #[derive(Debug, Default)]
 struct Found {
     in_force: u128,
-    /// Invalid contents of the last check.
+    /// Fingerprint of the invalid contents that the last check found.
     refused: Option<u128>,
     reported: Option<u128>,
 }
 
 impl Found {
-    /// Whether to report these invalid contents: once, and only when they are found for the second time.
+    /// Returns whether to log these invalid contents. They are logged once, when a second consecutive check finds them.
     fn must_report(&mut self, fingerprint: u128) -> bool {
         let again = self.refused.replace(fingerprint) == Some(fingerprint);
         again && self.reported.replace(fingerprint) != Some(fingerprint)

@@ -1,4 +1,5 @@
-//! Creates the rustls configurations from the three files, and rejects files that other processes would not accept.
+//! Creates the rustls configurations from the CA, certificate and key files. Rejects files that other processes would
+//! not accept.
 //!
 //! Only TLS 1.3 is supported. All Fulcrum processes speak it, and it lacks the features of older versions that were
 //! often attacked. Sessions are not resumed. Connections are long-lived, and a resumed session could bypass the check
@@ -36,7 +37,7 @@ pub(super) fn wall() -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(SystemClock.now().wall_ms))
 }
 
-/// Contents of the files.
+/// Contents of the CA, certificate and key files.
 pub(super) struct Contents {
     authority: String,
     identity: Option<(String, String)>,
@@ -89,7 +90,8 @@ pub(super) fn client(contents: &Contents) -> Result<Arc<ClientConfig>, ConfigErr
         None => None,
     };
     if let Some(identity) = &identity {
-        // The servers can use another authority for clients, so only the period of validity is checked here.
+        // The servers may verify client certificates against a different authority, so only the validity period is
+        // checked here.
         if let Err(error) = as_client(&roots, identity)
             && validity::is_about_time(&error)
         {
@@ -184,8 +186,8 @@ fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), 
     )
 }
 
-/// Checks the certificate for both directions, because a service is a server and a client. Otherwise each of the other
-/// processes would reject it separately, and the cause would be hard to find.
+/// Checks that the certificate is valid for both server and client authentication, because a service has both roles.
+/// Without this check, each peer would reject a bad certificate separately, and the cause would be hard to find.
 fn check(roots: &Arc<RootCertStore>, identity: &CertificateAndKey, role: &RoleName) -> Result<(), ConfigError> {
     let judged = as_client(roots, identity).and_then(|()| as_server(roots, identity));
     judged.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
@@ -221,7 +223,8 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-/// If `role` is set, servers' certificates must contain this name in addition to their own.
+/// Builds a client configuration. If `role` is set, a server's certificate must contain that name in addition to the
+/// server's own name.
 fn client_config(
     roots: Arc<RootCertStore>,
     identity: Option<&CertificateAndKey>,

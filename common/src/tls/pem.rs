@@ -8,10 +8,11 @@ use std::path::Path;
 
 /// First line of a certificate.
 pub const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
-/// End of the first line of a private key. PKCS #8, PKCS #1 and SEC 1 differ in the words before it.
+/// Suffix of a private key's PEM header line. The headers of PKCS #8, PKCS #1 and SEC 1 keys differ only in the words
+/// before this suffix.
 pub const KEY: &str = "PRIVATE KEY-----";
 
-/// Reads the file of a setting. The file must contain `must_have`.
+/// Reads `file`, the path configured in `setting`. The file must contain `must_have`.
 ///
 /// # Errors
 /// If the file cannot be read or does not contain `must_have`.
@@ -43,7 +44,7 @@ pub(super) fn authorities(text: &str) -> Result<RootCertStore, String> {
     for certificate in certificates(text)? {
         roots
             .add(certificate)
-            .map_err(|error| format!("the file contains a certificate that is not valid for an authority: {error}"))?;
+            .map_err(|error| format!("the file contains a certificate that cannot be used as a CA: {error}"))?;
     }
     Ok(roots)
 }

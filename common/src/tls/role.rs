@@ -1,9 +1,9 @@
 //! Determines from a certificate whether the peer is one of the cluster's own processes or a client.
 //!
-//! Clients can also have a certificate of the authority, so the signature alone does not identify the cluster's
+//! The same authority can also sign client certificates, so the signature alone does not identify the cluster's own
 //! processes. Their certificates must also contain the service name (`tls.service_name`) as a DNS name. This name has
-//! no dots, so a wildcard such as `*.example.com` cannot match it. Both sides are checked: the process that connects to
-//! an internal service, and the server that one of the cluster's processes connects to.
+//! no dots, so a wildcard such as `*.example.com` cannot match it. The check is mutual: an internal service checks the
+//! connecting process, and the cluster's own processes check every server that they connect to.
 
 use super::serve::ConnectionInfo;
 use crate::log_rate_limiter::LogRateLimiters;
@@ -25,9 +25,9 @@ pub enum PeerRole {
     Unencrypted,
     /// The peer presented no certificate.
     Anonymous,
-    /// The peer has a certificate of the authority, without the service name.
+    /// The peer has a CA-signed certificate without the service name.
     Client,
-    /// The peer has a certificate of the authority with the service name. It is one of the cluster's own processes.
+    /// The peer has a CA-signed certificate with the service name. It is one of the cluster's own processes.
     Service,
 }
 
@@ -107,7 +107,7 @@ impl RoleName {
         }
     }
 
-    /// Role of a peer that presented these certificates. They must already be verified.
+    /// Returns the role of a peer that presented these certificates. The certificates must already be verified.
     pub(super) fn caller(&self, shown: Option<&[CertificateDer<'_>]>) -> PeerRole {
         match shown.and_then(<[_]>::first) {
             None => PeerRole::Anonymous,
@@ -123,7 +123,7 @@ impl fmt::Display for RoleName {
     }
 }
 
-/// Accepts only client certificates of the authority that contain the service name.
+/// Accepts only CA-signed client certificates that contain the service name.
 #[derive(Debug)]
 pub(super) struct ServicesOnly {
     by_authority: Arc<dyn ClientCertVerifier>,
@@ -174,8 +174,8 @@ impl ClientCertVerifier for ServicesOnly {
     }
 }
 
-/// Accepts only servers with a certificate of the authority that contains the service name, in addition to the usual
-/// check of the server's name. The cluster's own processes connect to no other servers.
+/// Accepts a server only if its CA-signed certificate contains the service name. The usual check of the server's own
+/// name also applies. The cluster's own processes connect to no other servers.
 #[derive(Debug)]
 pub(super) struct ServersWithRole {
     by_authority: Arc<WebPkiServerVerifier>,

@@ -30,7 +30,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 512;
 /// Time for a rejected client to read the alert and close the connection.
 const ALERT_READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of reads from a rejected client.
+/// Maximum number of reads while draining the socket of a rejected client.
 const ALERT_READS_MAX: usize = 64;
 const PAUSE_AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(20);
 
@@ -39,7 +39,8 @@ const PAUSE_AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(20);
 pub enum Port {
     /// The client API. `tls.client_certificates` determines which certificates are required.
     Clients,
-    /// The cluster's own processes. With `tls.direct_clients`, also clients with a certificate of the authority.
+    /// For the cluster's own processes. With `tls.direct_clients`, clients with a CA-signed certificate may also
+    /// connect.
     Services,
     /// Metrics and health probes, without client certificates.
     Metrics,

@@ -1,20 +1,20 @@
-//! Distributed traces. Each sampled request leaves spans that show where its time went.
+//! Distributed tracing. Each sampled request produces spans that show where it spent its time.
 //!
 //! # Guarantees
-//! A sampled request leaves one trace, from the client to the backups. A request that is not sampled costs one check of
-//! an empty option, without a span, an allocation or bytes on the wire. Exporting never delays a request. The
+//! A sampled request produces one trace, from the client to the backup replicas. An unsampled request costs one check
+//! of an empty `Option`: no span, no allocation and no bytes on the wire. Exporting never delays a request. The
 //! exporter's queue is bounded, and spans that do not fit are dropped.
 //!
 //! # Protocol
-//! A [`TraceContext`] travels in the `traceparent` header of a single call, or beside each operation in a stream. It is
-//! sent only if the trace is recorded. The receiver of a request opens a [`Span`] below the sender's span, and passes
-//! the new span's context on with its own requests. If the times of a step are known only afterwards, the caller
-//! creates a [`FinishedSpan`] directly. Protocol cores know nothing about traces. Event loops and effect runners store
-//! the contexts beside the requests.
+//! A [`TraceContext`] is sent in the `traceparent` header of a single call, or with each operation in a stream. It is
+//! sent only if the trace is recorded. The receiver of a request opens a [`Span`] as a child of the sender's span, and
+//! sends the new span's context with its own requests. If the start and end times of a step are known only afterwards,
+//! the caller creates a [`FinishedSpan`] directly. Protocol cores know nothing about traces. Event loops and effect
+//! runners store the contexts alongside the requests.
 //!
 //! # Sampling
-//! The parent span decides. If a client's request has no parent, a new trace starts with the configured probability
-//! (`telemetry.trace_ratio`). Between services, a request without a context is not recorded.
+//! A span inherits the sampling decision of its parent. If a client's request has no parent, a new trace starts with
+//! the configured probability (`telemetry.trace_ratio`). Between services, a request without a context is not recorded.
 //!
 //! Each process has one recorder. Without a recorder, the process passes contexts on and records nothing.
 //!
@@ -54,7 +54,7 @@ pub fn begin(kind: SpanSide, name: &'static str, parent: Option<TraceContext>) -
     }
 }
 
-/// Opens a span below `parent`, if that is recorded.
+/// Opens a child span of `parent` if `parent` is sampled. Otherwise returns an empty span.
 #[must_use]
 pub fn follow(kind: SpanSide, name: &'static str, parent: Option<TraceContext>) -> Span {
     match (parent.and_then(TraceContext::if_sampled), RECORDER.get()) {
@@ -72,14 +72,14 @@ pub fn wanted(kind: SpanSide, name: &'static str) -> Span {
         .map_or_else(Span::none, |recorder| recorder.wanted(kind, name))
 }
 
-/// Reserves the context of a span below `parent`. The caller creates its [`FinishedSpan`] once the times are known.
-/// Returns `None` if this process has no recorder.
+/// Reserves the context for a child span of `parent`. The caller creates its [`FinishedSpan`] once the start and end
+/// times are known. Returns `None` if this process has no recorder.
 #[must_use]
 pub fn reserve(parent: TraceContext) -> Option<TraceContext> {
     RECORDER.get().map(|recorder| recorder.reserve(parent))
 }
 
-/// Records a span with known times.
+/// Records a span whose start and end times are already known.
 pub fn record(record: FinishedSpan) {
     if let Some(recorder) = RECORDER.get() {
         recorder.record(record);

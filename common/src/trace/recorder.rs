@@ -58,13 +58,13 @@ impl Recorder {
         Span::open(self.clone(), context, None, kind, name)
     }
 
-    /// Opens a span below `parent`.
+    /// Opens a child span of `parent`.
     #[must_use]
     pub fn child(&self, kind: SpanSide, name: &'static str, parent: TraceContext) -> Span {
         Span::open(self.clone(), self.reserve(parent), Some(parent.span), kind, name)
     }
 
-    /// Reserves the context of a span below `parent` that is recorded later.
+    /// Reserves the context for a child span of `parent`. The caller records that span later.
     #[must_use]
     pub fn reserve(&self, parent: TraceContext) -> TraceContext {
         TraceContext {
@@ -78,8 +78,8 @@ impl Recorder {
         self.0.sink.take(record);
     }
 
-    /// Generates a unique id other than 0. Ids need not be unpredictable, so this mixes a counter with a random start
-    /// (SplitMix64).
+    /// Generates a unique, nonzero id. Ids need not be unpredictable, so this function hashes a counter that starts at
+    /// a random value (SplitMix64).
     fn draw(&self) -> u64 {
         loop {
             let drawn = self.0.drawn.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);

@@ -158,7 +158,7 @@ impl Span {
         })
     }
 
-    /// Opens a span below this one.
+    /// Opens a child span.
     #[must_use]
     pub fn child(&self, kind: SpanSide, name: &'static str) -> Self {
         match self.0 {

@@ -73,8 +73,8 @@ fn requested_traces_are_recorded_at_any_ratio() {
     assert_eq!(kept.all().len(), 1);
 }
 
-/// This needs a process without a recorder. In this crate, only the telemetry test installs one, and it exports
-/// nothing.
+/// This test needs a process without a recorder. In this crate, only the telemetry test installs a recorder, and that
+/// recorder exports nothing.
 #[test]
 fn without_a_recorder_only_sampled_contexts_are_forwarded() {
     let sampled = TraceContext {

@@ -3,7 +3,7 @@
 use super::{Malformed, v1};
 use fulcrum_types::{Cut, CutId, CutPoint, Participant, ReplicatedTime};
 
-/// Converts the points of a cut in its groups.
+/// Converts the cut's point in each group to the wire format.
 #[must_use]
 pub fn points_to_wire(cut: &Cut) -> Vec<v1::cut::Group> {
     let point = |(at, point): (&Participant, &CutPoint)| v1::cut::Group {
@@ -18,7 +18,7 @@ pub fn points_to_wire(cut: &Cut) -> Vec<v1::cut::Group> {
 /// Converts a cut from the wire.
 ///
 /// # Errors
-/// Names the missing field.
+/// A required field is missing. The error names it.
 pub fn cut_from_wire(wire: &v1::Cut) -> Result<Cut, Malformed> {
     let point = |group: &v1::cut::Group| {
         let at = Participant::new(group.keyspace, group.id);

@@ -108,7 +108,7 @@ impl<M: Message> BatchBuilder<M> {
         self.encoded.is_empty() && self.full.is_empty()
     }
 
-    /// Size of the incomplete batch, in bytes.
+    /// Size of the batch that is currently being filled, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.encoded.len()
@@ -178,7 +178,8 @@ impl BatchBuilder<internal::Request> {
         flag.encode_raw(&mut self.encoded);
     }
 
-    /// Writes everything before a query of this length.
+    /// Encodes a read request up to its query. `query` is the encoded length of the query, which the caller writes
+    /// next.
     fn begin_read(&mut self, request: &internal::Request, read: &internal::Read, query: usize) {
         const READ: u32 = 6;
         let inner = read.encoded_len() + query;
@@ -189,7 +190,7 @@ impl BatchBuilder<internal::Request> {
     }
 }
 
-/// What a router must know about a response that it passes on without decoding.
+/// Metadata that a router needs about a response that it forwards without decoding.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct About {
     /// The staleness bound that the receipt proves.
@@ -378,11 +379,11 @@ fn next_item(rest: &mut impl Buf) -> Result<Option<usize>, DecodeError> {
     Ok(None)
 }
 
-/// The decoder's own error for truncated input.
+/// Returns the error that prost reports for truncated input.
 fn too_short() -> DecodeError {
     match decode_varint(&mut Bytes::new()) {
         Err(error) => error,
-        Ok(_) => unreachable!("an empty buffer contains no number"),
+        Ok(_) => unreachable!("decoding a varint from an empty buffer must fail"),
     }
 }
 

@@ -18,7 +18,7 @@ pub fn limit_size(response: &mut BatchGetResponse) {
         return;
     }
     let error = RequestError::Invalid {
-        reason: format!("the response would have more than {MAX_MESSAGE_BYTES} bytes; get this key in another batch"),
+        reason: format!("the response would exceed {MAX_MESSAGE_BYTES} bytes; read this key in another batch"),
     };
     let replacement = Item {
         result: Some(R::Error(error_to_wire(&error))),

@@ -1,11 +1,11 @@
-//! Requests that become log entries. They travel as encoded commands of the state machine.
+//! Wire conversions of requests that become log entries. Such requests are sent as encoded state machine commands.
 
 use super::{Malformed, internal, types};
 use crate::record::command::{Command, encode_writes};
 use bytes::Bytes;
 use fulcrum_types::{CutOperation, Index, LogPosition, Operation, TransactionOperation, WriteRequest};
 
-/// Encodes a command for one request. `seen` is what the session of the request has seen.
+/// Encodes a command for one request. `seen` is the newest log position that the request's session has observed.
 pub(super) fn command_to_wire(seen: Option<LogPosition>, command: &Command) -> internal::request::Operation {
     with_positions(command.encode(), [seen])
 }
@@ -29,7 +29,7 @@ fn with_positions(encoded: Bytes, seen: impl IntoIterator<Item = Option<LogPosit
 /// The command is malformed, or this version does not know its format or kind.
 pub(super) fn command_from_wire(wire: internal::Command) -> Result<Operation, Malformed> {
     use TransactionOperation as T;
-    // Every history contains the position before the first entry.
+    // Index 0 precedes the first entry and is part of every history, so it needs no check and becomes `None`.
     let positions = wire.seen.into_iter().map(LogPosition::from);
     let mut positions = positions.map(|seen| (seen.index != Index::ZERO).then_some(seen));
     let mut seen = || positions.next().flatten();

@@ -1,8 +1,8 @@
 //! Checks the rights that each request of the public API needs, per keyspace. This check comes before any other
 //! processing.
 //!
-//! A condition requires the right to read, because its outcome reveals data. A lookup of an outcome requires the right
-//! to write.
+//! A conditional write also requires the read right, because its outcome reveals data. Looking up an outcome requires
+//! the write right.
 
 use super::status::error_to_status;
 use super::v1;
@@ -112,7 +112,7 @@ impl Needs for v1::CommitRequest {
 }
 
 impl Needs for v1::TransactionOutcomeRequest {
-    /// Without a key, the lookup asks every group, so it requires the right in all keyspaces.
+    /// Without a key, the lookup asks every group, so it requires the write right in all keyspaces.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         let keyspace = self.first_written.as_ref().map(|key| key.keyspace.as_str());
         caller.may(Right::Write, keyspace.unwrap_or(Scope::ALL))

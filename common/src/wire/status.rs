@@ -197,12 +197,12 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
                 scope: error.keyspace,
                 right,
             },
-            // This release does not know the right. The request is rejected anyway.
+            // This release does not know the named access right. The error still means that the request was rejected.
             Err(_) => by_action(error),
         },
         "ABORTED" => match error.abort.map(TryInto::try_into) {
             Some(Ok(cause)) => RequestError::Aborted { id: id(), cause },
-            // This release does not know the cause. The attempt is aborted anyway.
+            // This release does not know the abort cause. The error still means that the attempt was aborted.
             _ => by_action(error),
         },
         "LOCKED" => RequestError::Locked { by: id() },
@@ -248,7 +248,8 @@ fn by_action(error: v1::Error) -> RequestError {
 pub fn error_to_status(error: &RequestError) -> Status {
     let code = code(error);
     let wire = error_to_wire(error);
-    // Code and message must be the same as in the status. Clients reject details that differ.
+    // The code and message in the details must match those of the gRPC status. Clients reject details that do not
+    // match.
     let message = error.to_string();
     let envelope = RpcStatus {
         code: code.into(),
@@ -261,9 +262,9 @@ pub fn error_to_status(error: &RequestError) -> Status {
     Status::with_details(code, message, envelope.encode_to_vec().into())
 }
 
-/// Converts a gRPC status to an error. A status without typed details is mapped by its code. Only codes that gRPC
-/// implementations normally return before they process a request count as "not applied". All others leave the outcome
-/// unknown.
+/// Converts a gRPC status to an error. A status without typed details is mapped by its code. A code counts as "not
+/// applied" only if gRPC implementations normally return it before processing a request. All other codes leave the
+/// outcome unknown.
 #[must_use]
 pub fn error_from_status(status: &Status) -> RequestError {
     let details = RpcStatus::decode(status.details()).ok();

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tonic::Request;
 
 const HEADER: &str = "grpc-timeout";
-/// Upper limit of the time that is reserved for the response to reach the client. The reserve is otherwise a tenth of
-/// the client's timeout.
+/// Maximum time reserved for the response to reach the client. The reserve is a tenth of the client's timeout, capped
+/// at this value.
 const RESPONSE_RESERVE_MAX: Duration = Duration::from_millis(50);
-/// Maximum deadline of any request. Requests that a broken stream leaves behind therefore end within this time.
+/// Maximum deadline of any request. It also bounds the lifetime of requests orphaned by a broken stream.
 pub const LONGEST_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The client's `grpc-timeout`, if the request has a valid one.

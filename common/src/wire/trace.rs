@@ -32,7 +32,7 @@ pub fn from_metadata(metadata: &MetadataMap) -> Option<TraceContext> {
     TraceContext::from_traceparent(metadata.get(TRACEPARENT)?.to_str().ok()?)
 }
 
-/// Adds the trace context to the metadata of a request or response, if there is one.
+/// Adds the trace context, if any, to the metadata of a request or response.
 pub fn into_metadata(context: Option<TraceContext>, metadata: &mut MetadataMap) {
     let Some(context) = context else { return };
     if let Ok(value) = MetadataValue::try_from(context.to_string()) {
@@ -40,7 +40,7 @@ pub fn into_metadata(context: Option<TraceContext>, metadata: &mut MetadataMap) 
     }
 }
 
-/// Adds the trace context to a response or an error status, if there is one.
+/// Adds the trace context, if any, to a response or an error status.
 pub fn add_to_response<T>(
     context: Option<TraceContext>,
     mut answer: Result<Response<T>, Status>,

@@ -16,7 +16,7 @@ fn id(wire: Option<v1::TransactionId>) -> Result<TransactionId, Malformed> {
     Ok(wire.ok_or_else(|| Malformed::missing("id"))?.into())
 }
 
-/// Leaves out an empty session token.
+/// Converts a session token to the wire. An empty token becomes `None`.
 fn session_to_wire(session: &SessionToken) -> Option<v1::SessionToken> {
     (*session != SessionToken::default()).then(|| session.into())
 }
@@ -128,7 +128,7 @@ impl From<CommitRequest> for v1::CommitRequest {
 impl TryFrom<v1::CommitRequest> for CommitRequest {
     type Error = Malformed;
 
-    /// The conditions of writes follow the explicit conditions.
+    /// Conditions that are attached to writes are appended to the request's explicit conditions.
     fn try_from(wire: v1::CommitRequest) -> Result<Self, Malformed> {
         let id = id(wire.id)?;
         let read = |read: r::CheckedRead| InKeyspace {

@@ -150,7 +150,7 @@ pub fn pending_to_wire(group: GroupId, info: TransactionInfo) -> v1::PendingTran
     }
 }
 
-/// Converts a pending transaction, and returns the group that reports it.
+/// Converts a pending transaction from the wire. Also returns the group that reported it.
 ///
 /// # Errors
 /// Names the missing or invalid field.

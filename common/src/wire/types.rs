@@ -380,7 +380,7 @@ impl TryFrom<v1::Write> for WriteOp {
     }
 }
 
-/// Creates a put that expires after a time, at a time, or never (both 0).
+/// Creates a put that expires after `ttl_ms` or at `expires_at_ms`. If both are 0, the value never expires.
 ///
 /// # Errors
 /// If both times are set.

@@ -3,10 +3,10 @@
 //! A replica that wins an epoch in an `async` keyspace opens a loss certificate. The primary of the previous epoch must
 //! then report its losses, because it knows every write that it acknowledged.
 //!
-//! Some epochs acknowledged nothing, because their winner never led or never had a lease. Such an epoch is **empty**,
-//! and the primary of the epoch before it must report instead. An epoch is empty if a replica reports it as such, or if
-//! its winner reports that it never led. The next winner reports its predecessor, as listed in the configuration that
-//! it replaced.
+//! An epoch is **empty** if it acknowledged nothing, because its winner never led it or never had a lease. The primary
+//! of the epoch before it must then report instead. An epoch counts as empty if a replica reports it as empty, or if
+//! its winner reports that it never led. The next winner identifies that winner from the configuration that it
+//! replaced.
 //!
 //! A loss report compares the log of a former primary with the history of one epoch. The history of an empty epoch can
 //! be lost, because no acknowledgement protected it. A report against that history therefore says nothing about later
@@ -16,14 +16,14 @@ use crate::configuration::Member;
 use crate::ids::Epoch;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What all replicas of a group together report about its epochs.
+/// The combined reports of all replicas of a group about the group's epochs.
 #[derive(Clone, Debug, Default)]
 pub struct LossReports {
     empty: BTreeSet<Epoch>,
     won: BTreeMap<Epoch, Member>,
     never_led: Vec<(Member, Epoch, Epoch)>,
-    /// Epochs whose primary has reported its losses. The value is the newest epoch whose history such a report was
-    /// compared with.
+    /// For each epoch whose primary has reported its losses: the newest epoch whose history was compared with that
+    /// primary's log.
     reported: BTreeMap<Epoch, Epoch>,
 }
 
@@ -33,7 +33,7 @@ impl LossReports {
         self.empty.insert(epoch);
     }
 
-    /// Records the winner of an epoch, as listed in the configuration that its successor replaced.
+    /// Records the winner of an epoch. The next winner learns this member from the configuration that it replaces.
     pub fn won(&mut self, epoch: Epoch, by: Member) {
         self.won.insert(epoch, by);
     }
@@ -43,14 +43,15 @@ impl LossReports {
         self.never_led.push((member, first, last));
     }
 
-    /// Records a loss report by the primary of `epoch`: what the history of epoch `against` lacks.
+    /// Records that the primary of `epoch` has reported which of its entries are missing from the history of epoch
+    /// `against`.
     pub fn reported(&mut self, epoch: Epoch, against: Epoch) {
         let known = self.reported.entry(epoch).or_insert(against);
         *known = against.max(*known);
     }
 
-    /// Whether reports by former primaries already cover all entries of this epoch that the history of `new` lacks.
-    /// Findings of other replicas then add nothing.
+    /// Whether former primaries have already reported every entry of `epoch` that epoch `new` lost. If so, reports by
+    /// other replicas add nothing.
     #[must_use]
     pub fn covers(&self, epoch: Epoch, new: Epoch) -> bool {
         let covered = self.reported.get(&epoch).is_some_and(|against| *against >= new);

@@ -58,8 +58,8 @@ pub struct GroupConfiguration {
     /// All nodes that should hold a replica, in sync or learning. In a new group, the first node in the list campaigns
     /// first.
     pub replicas: Vec<NodeId>,
-    /// Version of the record in the metadata store that `replicas` comes from. Only set if the group assigns `version`.
-    /// Use [`GroupConfiguration::store_version`].
+    /// Version of the metadata store record that `replicas` comes from. Set only if the group assigns `version` itself
+    /// (`raft` and `paxos`). Read it through [`GroupConfiguration::store_version`].
     pub replicas_version: ConfigVersion,
     /// The last mode change that the group has carried out. `None` if the group still has its initial mode.
     pub mode_change: Option<ModeChange>,

@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// A pause that never ends, for the groups of a dropped keyspace. They never prepare or commit a transaction again.
+/// Duration of a pause that never ends. The groups of a dropped keyspace use it, so they never prepare or commit a
+/// transaction again.
 pub const PAUSE_FOREVER: Duration = Duration::from_millis(u64::MAX);
 
 /// Identifies one attempt to make a cut. Never reused.
@@ -30,7 +31,7 @@ impl fmt::Display for CutId {
     }
 }
 
-/// The point at which a cut passes through one group's log.
+/// The position and time of a cut in one group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CutPoint {
     /// The log entry that paused the group. The pinned snapshot contains this entry and all before it.
@@ -122,13 +123,13 @@ impl CutOperation {
 /// Response of a group to a [`CutOperation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutAnswer {
-    /// The group is paused since this point, or was paused until it was resumed.
+    /// The point at which the group paused. The group is still paused, or stayed paused until the resume.
     Paused(CutPoint),
     /// The pause had already ended, or belongs to another cut.
     Lapsed,
     /// The step was applied.
     Done,
-    /// Keys in order.
+    /// One page of the pinned snapshot, in key order.
     Page(CutPage),
     /// One verdict per transaction, in the order of the request.
     Verdicts(Vec<CutVerdict>),
@@ -167,7 +168,7 @@ pub struct CutIntent {
 pub enum CutVerdict {
     /// Committed before the cut.
     Committed(Fingerprint),
-    /// Not committed before the cut. A later commit lies after the cut.
+    /// Not committed before the cut. If the transaction commits later, that commit is not part of the cut.
     NotCommitted,
     /// The snapshot has no record. The transaction is so old that a commit record may have been deleted, so this cut
     /// cannot decide.

@@ -5,7 +5,7 @@ use crate::time::ReplicatedTime;
 use bytes::Bytes;
 use std::fmt;
 
-/// Epoch and index of a log entry. Two logs that have the same position also agree on every entry before it.
+/// Epoch and index of a log entry. Two logs that contain the same position also agree on every entry before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LogPosition {
     /// Epoch in which the primary ordered the entry.
@@ -32,7 +32,7 @@ impl fmt::Display for LogPosition {
 /// Command for the state machine. Protocol cores do not look inside.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// No command. A new primary orders it first.
+    /// No command. A new primary appends a no-op as its first entry.
     Noop,
     /// An encoded command.
     Command(Bytes),

@@ -61,14 +61,14 @@ pub enum RequestError {
         /// Number of in-sync replicas that the keyspace requires.
         need: u32,
     },
-    /// No majority of the group's voters answers this replica, so the replica knows no primary and cannot elect one.
-    /// `raft` and `paxos` only.
+    /// This replica cannot reach a majority of the group's voters, so it knows no primary and cannot elect one. `raft`
+    /// and `paxos` only.
     NoMajority {
         /// The group.
         group: GroupId,
         /// Number of voters that answer, including this replica.
         have: u32,
-        /// Number of voters that are a majority.
+        /// Number of voters needed for a majority.
         need: u32,
     },
     /// A queue is full. Nothing was applied.
@@ -115,9 +115,9 @@ pub enum RequestError {
         /// Why the outcome is unknown.
         reason: String,
     },
-    /// The change has started and the servers complete it. Repeating the request does not help.
+    /// The requested change is partly applied, and the servers will complete it. Repeating the request does not help.
     Unfinished {
-        /// Which part is in force, which part is not, and why.
+        /// Which part has taken effect, which part has not, and why.
         reason: String,
     },
     /// The server cannot serve the request. For example, its disk failed, its data is damaged, or it cannot write the
@@ -126,7 +126,7 @@ pub enum RequestError {
         /// What failed.
         reason: String,
     },
-    /// The data that the group's configuration lists is lost. Only an operator can start the group.
+    /// The replicas listed in the group's configuration have lost their data. Only an operator can start the group.
     NoDataLeft,
     /// The transaction was aborted. This attempt can never commit.
     Aborted {
@@ -147,14 +147,14 @@ pub enum RequestError {
         /// The group.
         group: GroupId,
     },
-    /// The group already keeps its maximum number of pinned snapshots. It was not paused for another cut.
+    /// The group already keeps its maximum number of pinned snapshots, so it did not pause for this cut.
     TooManyBackups {
         /// The group.
         group: GroupId,
         /// The maximum number of pinned snapshots.
         most: u32,
     },
-    /// The transaction id was already used with other contents. Every attempt needs a new id.
+    /// The transaction id was already used for a transaction with different contents. Every attempt needs a new id.
     TransactionIdReused {
         /// The id.
         id: TransactionId,
@@ -272,7 +272,8 @@ impl RequestError {
         Cause(self).to_string()
     }
 
-    /// Converts the error of a request that changes nothing. Its outcome is never unknown, so the caller can retry it.
+    /// Converts `Unknown` to `Unreachable` for a read-only request. A read changes nothing, so the caller can always
+    /// retry it.
     #[must_use]
     pub fn of_read(self) -> Self {
         match self {
@@ -306,14 +307,14 @@ impl fmt::Display for Cause<'_> {
             }
             RequestError::NotReady => f.write_str("the new primary is not ready yet"),
             RequestError::Fenced => {
-                f.write_str("the primary's lease expired, and the in-sync replicas did not confirm the primary in time")
+                f.write_str("the primary's lease expired, and the in-sync replicas did not confirm its role in time")
             }
             RequestError::NotEnoughReplicas { have, need } => {
                 write!(f, "replicas in sync: {have}, min_in_sync is {need}")
             }
             RequestError::NoMajority { group, have, need } => write!(
                 f,
-                "no majority of the voters of {group} answers (answering: {have}, needed: {need})"
+                "no majority of the voters of {group} is reachable (reachable: {have}, needed: {need})"
             ),
             RequestError::Overloaded => f.write_str("the server is overloaded"),
             RequestError::DeadlineExceeded => f.write_str("the deadline passed"),
@@ -327,7 +328,7 @@ impl fmt::Display for Cause<'_> {
                 kept_after,
             } => write!(
                 f,
-                "group {group} keeps its log only after index {kept_after}, and the watch is at entry {after}"
+                "group {group} has compacted its log up to index {kept_after}, but the watch is at entry {after}"
             ),
             RequestError::IllegalLevel { level, mode } => write!(f, "{mode} keyspaces cannot serve {level} reads"),
             RequestError::UnknownKeyspace { keyspace } => write!(f, "no keyspace '{keyspace}'"),
@@ -337,13 +338,13 @@ impl fmt::Display for Cause<'_> {
             | RequestError::Unfinished { reason }
             | RequestError::Unreachable { reason } => f.write_str(reason),
             RequestError::Stopped { reason } => write!(f, "the server cannot serve the request: {reason}"),
-            RequestError::NoDataLeft => f.write_str("no replica with the group's data is left"),
+            RequestError::NoDataLeft => f.write_str("no remaining replica has the group's data"),
             RequestError::Aborted { id, cause } => write!(f, "transaction {id} was aborted: {cause}"),
             RequestError::Locked { by } => write!(f, "the key is locked by transaction {by}"),
-            RequestError::PausedForBackup => f.write_str("a backup pauses the transactions of the group"),
+            RequestError::PausedForBackup => f.write_str("the group's transactions are paused for a backup"),
             RequestError::BackupCutExpired { group } => write!(
                 f,
-                "no replica of group {group} that responded still has the backup's snapshot"
+                "no reachable replica of group {group} still has the backup's snapshot"
             ),
             RequestError::TooManyBackups { group, most } => {
                 write!(f, "group {group} already keeps the snapshots of {most} backups")
@@ -405,7 +406,9 @@ impl fmt::Display for RequestError {
                 "the request was not applied; start a new session or watch (see `fulcrum failover report`)"
             }
             RequestError::Compacted { .. } => "start a new watch that begins with the current state",
-            RequestError::IllegalLevel { .. } => "use bounded, session or eventual, or a sync, raft or paxos keyspace",
+            RequestError::IllegalLevel { .. } => {
+                "use level bounded, session or eventual, or use a sync, raft or paxos keyspace"
+            }
             RequestError::UnknownKeyspace { .. } => "see `fulcrum keyspace list`",
             RequestError::OutcomeExpired => {
                 "this attempt was not applied, but an earlier one may have been; read the data before you try again"
@@ -430,10 +433,10 @@ impl fmt::Display for RequestError {
                 "the transaction was not applied; use a sync, raft or paxos keyspace"
             }
             RequestError::Unauthenticated => {
-                "it was not applied, unless its token became invalid while it ran; send a valid token as \
-                 `authorization: Bearer <token>`"
+                "the request was not applied, unless the token became invalid mid-request; send a valid token \
+                 as `authorization: Bearer <token>`"
             }
-            RequestError::Denied { .. } => "the request was not applied; ask an operator for the right",
+            RequestError::Denied { .. } => "the request was not applied; ask an operator to grant this right",
             RequestError::ReceiptViolated { .. } => "retry, and report this error to an operator",
         };
         write!(f, "{}; {next}", Cause(self))

@@ -16,7 +16,7 @@ macro_rules! id {
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
             }
-            /// The previous value. Stays at zero.
+            /// The previous value, saturating at zero.
             #[must_use]
             pub const fn prev(self) -> Self {
                 Self(self.0.saturating_sub(1))
@@ -62,19 +62,19 @@ id!(
     ConfigVersion, "v"
 );
 
-/// Versions from `1 << 36` on are assigned by voting groups, lower ones by the metadata store. This leaves room for 6.8e10
-/// revisions of the store, and for 2.7e8 epochs of a group.
+/// Groups in `raft` or `paxos` mode assign versions from `1 << 36` upward, and the metadata store assigns lower
+/// versions. This leaves room for 6.8e10 revisions of the store, and for 2.7e8 epochs of a group.
 const GROUP_VERSION_BITS: u32 = 36;
 
 impl ConfigVersion {
-    /// First version of the configurations of `epoch` in a voting group. Configurations of later epochs have higher
+    /// First configuration version of `epoch` in a `raft` or `paxos` group. Configurations of later epochs have higher
     /// versions, so the version alone orders them.
     #[must_use]
     pub const fn first_of(epoch: Epoch) -> Self {
         Self(epoch.0 << GROUP_VERSION_BITS)
     }
 
-    /// Whether a voting group assigned this version, not the metadata store.
+    /// Whether a `raft` or `paxos` group, rather than the metadata store, assigned this version.
     #[must_use]
     pub const fn is_assigned_by_group(self) -> bool {
         self.0 >> GROUP_VERSION_BITS > 0
@@ -85,12 +85,12 @@ id!(
     MapVersion, "m"
 );
 id!(
-    /// Identity of a replica's *data*. A replica that may have lost acknowledged data takes a new one.
+    /// Identity of a replica's *data*. A replica that may have lost acknowledged data takes a new data id.
     DataId, "d"
 );
 id!(
-    /// Identity of one incarnation, that is one run of a node process. Promises and acknowledgements of earlier
-    /// incarnations do not count.
+    /// Id of one incarnation, which is one run of a node process. Promises and acknowledgements of earlier incarnations
+    /// do not count.
     BootId, "b"
 );
 id!(
@@ -102,7 +102,7 @@ id!(
     Sequence, "s"
 );
 id!(
-    /// Number of a durable write that a protocol core requested, in order. See `replication::Effect`.
+    /// Sequence number of a durable write that a protocol core requested. See `replication::Effect`.
     WriteId, "w"
 );
 

@@ -28,7 +28,7 @@ pub enum Fsync {
     /// About once per second. A power failure can lose acknowledged writes. Receipts never state that a write is
     /// durable.
     Interval,
-    /// Whenever the operating system does it. Receipts never state that a write is durable.
+    /// Whenever the operating system flushes its page cache. Receipts never state that a write is durable.
     Never,
 }
 
@@ -39,7 +39,7 @@ pub enum Level {
     Linearizable,
     /// At most this stale. Any replica that can prove the bound serves it.
     Bounded(Duration),
-    /// Not older than the session token.
+    /// Returns data at least as new as the positions in the session token.
     Session,
     /// The current state of the nearest replica. The receipt still contains the staleness bound.
     Eventual,

@@ -148,8 +148,8 @@ pub struct IdempotencyKey {
     /// When a server issued the client's id, in milliseconds since the Unix epoch. After this time plus the retention
     /// period, the outcome is dropped and the request is rejected as expired.
     pub issued_at_ms: u64,
-    /// All requests of this client with a lower sequence have completed. Their outcomes are dropped, and such requests
-    /// are rejected.
+    /// The low-water mark. All requests of this client with a lower sequence number have completed. Their outcomes are
+    /// dropped, and retries of them are rejected.
     pub low_water: Sequence,
 }
 
@@ -158,10 +158,10 @@ pub struct IdempotencyKey {
 pub struct ReadRequest {
     /// The requested level.
     pub level: Level,
-    /// Weaker levels that the client accepts, in order of preference. The level is never lowered otherwise.
+    /// Weaker levels that the client accepts, in order of preference. A read never falls back to an unlisted level.
     pub acceptable: Vec<Level>,
-    /// The newest position of this group that the client has seen. [`Level::Session`] waits for this position or is
-    /// redirected. At every level, a replica with a contradicting history returns an error.
+    /// The newest position of this group that the client has seen. A [`Level::Session`] read waits for this position or
+    /// is redirected. At every level, a replica whose history conflicts with this position returns an error.
     pub seen: Option<LogPosition>,
     /// What to read.
     pub query: Query,
@@ -187,9 +187,9 @@ pub enum Query {
     Get {
         /// The keys.
         keys: Vec<Bytes>,
-        /// Whether each key comes from its own client request. Each must then behave as if it were sent alone, so none
-        /// may wait for another. If one key would have to wait for a transaction's decision, the whole query fails at
-        /// once with [`RequestError::Locked`].
+        /// Whether each key comes from a separate client request. Each request must then behave as if it were sent
+        /// alone, so it must not delay the others. If one key would have to wait for a transaction's decision, the
+        /// whole query fails at once with [`RequestError::Locked`].
         coalesced: bool,
     },
     /// Keys in order, from `start` (inclusive) to `end` (exclusive).
@@ -203,9 +203,9 @@ pub enum Query {
         /// Approximate limit in bytes.
         max_bytes: u32,
     },
-    /// Like [`Query::Scan`], but the rows are the exact state after one log entry. A watch starts with it and then
-    /// reads the changes of later entries, so that it receives no change twice. The query waits until the group has
-    /// resolved the committed transactions in the range.
+    /// Like [`Query::Scan`], but the rows are the exact state after one log entry. A watch starts with this query and
+    /// then reads the changes of later entries, so the watch receives no change twice. The query waits until the group
+    /// has resolved the committed transactions in the range.
     Current {
         /// First key.
         start: Bytes,
@@ -238,7 +238,7 @@ pub struct ChangesQuery {
     pub selection: Selection,
     /// Approximate limit in bytes. Entries are never split. If there is a change, at least one entry is returned.
     pub max_bytes: u32,
-    /// Time to wait for a change if there is none. Without a change, the response states up to which position nothing
+    /// Maximum time to wait for a change. If none occurs, the response reports the position up to which nothing
     /// changed.
     pub wait: Duration,
 }
@@ -250,9 +250,9 @@ pub enum Operation {
     Read(ReadRequest),
     /// Write requests of clients, in one log entry.
     ///
-    /// A request that is alone in the list waits for locks. Several requests are coalesced: each must behave as if it
-    /// were sent alone, so none waits for another, and each has its own result. A request that finds a lock then fails
-    /// with [`RequestError::Locked`]. No key occurs twice among coalesced requests.
+    /// A single request waits for locks. Several requests form a coalesced request, and each has its own result. Each
+    /// must behave as if it were sent alone, so a request that finds a lock fails with [`RequestError::Locked`] instead
+    /// of delaying the others. No key occurs twice among coalesced requests.
     Write(Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
     Outcome(IdempotencyKey),
@@ -265,11 +265,11 @@ pub enum Operation {
 /// Writes that a client sent in one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRequest {
-    /// Makes retries safe, alone or together with other requests. Without it, the outcome is unknown if the response is
-    /// lost.
+    /// Makes retries safe, whether or not the request is coalesced. Without this key, the outcome is unknown if the
+    /// response is lost.
     pub idempotency: Option<IdempotencyKey>,
-    /// The newest position of this group that the client has seen. A replica that lacks this history rejects the
-    /// request.
+    /// The newest position of this group that the client has seen. A replica whose history lacks this position rejects
+    /// the request.
     pub seen: Option<LogPosition>,
     /// The writes, applied in this order. Each has its own condition.
     pub ops: Vec<WriteOp>,
@@ -354,14 +354,14 @@ pub enum Answer {
     Rows {
         /// In key order.
         rows: Vec<(Bytes, Versioned)>,
-        /// Whether the rows include the end of the range.
+        /// Whether the scan reached the end of the range.
         complete: bool,
     },
     /// For [`Query::Changes`].
     Changes {
         /// The changes in log order.
         changes: Vec<Change>,
-        /// All changes up to this cursor are reported. It is never before the cursor of the request.
+        /// The response contains all changes up to this cursor. This cursor is never before the request's cursor.
         reached: Cursor,
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
@@ -378,7 +378,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Returns the outcomes of a write request that was alone in its list.
+    /// Returns the outcomes of the writes if the response is for exactly one write request.
     #[must_use]
     pub fn written(&self) -> Option<&[WriteOutcome]> {
         match self {

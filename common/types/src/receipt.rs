@@ -43,7 +43,7 @@ pub enum StalenessBasis {
     Lease,
     /// After the read arrived, every in-sync replica confirmed the primary. In `raft` and `paxos`, a majority did.
     ConfirmingRound,
-    /// The primary returned this replica's own clock reading in a heartbeat while its lease was valid.
+    /// While its lease was valid, the primary sent a heartbeat that echoed this replica's own clock reading.
     HeartbeatAck,
     /// No proof. The staleness is unknown.
     None,
@@ -86,7 +86,8 @@ pub struct Receipt {
     pub acknowledged_by: Vec<NodeId>,
     /// Whether the write was on disk at each of these nodes. Always false unless `fsync` is `always`.
     pub durable: bool,
-    /// Upper bound of the staleness, if it can be proved. In `async` keyspaces it is relative to the surviving history.
+    /// Upper bound of the staleness, if it can be proved. In `async` keyspaces, the bound ignores writes that a
+    /// failover lost.
     pub staleness: Option<Duration>,
     /// Proof of the staleness bound.
     pub basis: StalenessBasis,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// The newest position that a client has seen in each group, and the newest cluster map version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
-    /// Newest cluster map version seen. A router with an older map refreshes it first.
+    /// Newest cluster map version seen. A router with an older map refreshes its map before it serves the request.
     pub map_version: MapVersion,
     /// Newest position seen in each group, with the epoch of that entry.
     pub groups: BTreeMap<GroupId, LogPosition>,

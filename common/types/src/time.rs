@@ -48,7 +48,8 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// Time that a group's log carries, in milliseconds since the Unix epoch. Never decreases along a log.
+/// The time recorded in a group's log, in milliseconds since the Unix epoch. It never decreases from one entry to the
+/// next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicatedTime(pub u64);
 

@@ -1,7 +1,7 @@
 //! W3C trace context of a request: text in headers, 25 bytes in batches.
 //!
-//! The context travels beside a request. It never enters a log, a protocol core or a hash, and no behaviour depends on
-//! it.
+//! The context travels alongside a request. It is never part of a log entry, a protocol core's input or a hash, and no
+//! behaviour depends on it.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
 //! Transactions across shard groups: ids, requests to a group, and responses.
 //!
-//! Transactions are optimistic. A client reads and records versions, buffers its writes, and commits everything at
-//! once. The work of one group is a [`Part`]. A transaction with one part is a [`Transact`], which is one entry of that
-//! group's log.
+//! Transactions are optimistic. A client reads keys and records their versions, buffers its writes, and commits
+//! everything at once. A [`Part`] holds the reads, conditions and writes for one group. A transaction with one part is
+//! a [`Transact`], which is one entry of that group's log.
 //!
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
 //! [`Vote`]. The **home group** prepares last, and its yes vote is the commit point. Afterwards each participant
@@ -66,8 +66,9 @@ impl FromStr for TransactionId {
     }
 }
 
-/// Decides conflicts under wait-die. It is the id of the *first* attempt and stays the same across retries, so a
-/// retried transaction becomes older than its competitors. The smaller priority is older.
+/// Priority of a transaction in lock conflicts (wait-die). It is the id of the *first* attempt and stays the same
+/// across retries, so a retried transaction eventually becomes older than its competitors. A smaller value means an
+/// older transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Priority(pub TransactionId);
 
@@ -95,7 +96,7 @@ impl Participant {
 }
 
 /// What a transaction read from a key. Once the key changes, it never returns to the same pair of version and value. A
-/// deleted or expired value leaves a versioned tombstone for longer than any transaction can last.
+/// deleted or expired value leaves a versioned tombstone, which is kept for longer than any transaction can last.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
@@ -154,8 +155,9 @@ impl KeyWrite {
     }
 }
 
-/// The work of one group for a transaction. Written keys are locked exclusively, and all other keys get shared locks. A
-/// key that is both read and written is locked once, exclusively. The group takes all locks together or none.
+/// A transaction's reads, conditions and writes in one group. Written keys are locked exclusively, and all other keys
+/// get shared locks. A key that is both read and written is locked once, exclusively. The group takes all locks
+/// together or none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     /// Reads that must still be valid.
@@ -175,7 +177,7 @@ pub struct Transact {
     pub fingerprint: Fingerprint,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
-    /// The work of this group.
+    /// The reads, conditions and writes in this group.
     pub part: Part,
 }
 
@@ -194,10 +196,11 @@ pub struct PrepareRequest {
     pub participants: Vec<Participant>,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
-    /// Yes votes of all other participants, in their order. Only the request to the home group contains them, because
-    /// it prepares last. The home group's own yes commits the transaction, and the same log entry records the commit.
+    /// Yes votes of all other participants, in participant order. Only the request to the home group contains them,
+    /// because the home group prepares last. The home group's own yes vote commits the transaction, and the same log
+    /// entry records the commit.
     pub votes: Vec<CommittedPart>,
-    /// The work of this participant.
+    /// The reads, conditions and writes in this participant.
     pub part: Part,
 }
 
@@ -246,8 +249,8 @@ pub enum AbortCause {
     },
     /// The deadline passed before the decision.
     OutOfTime,
-    /// A participant received no more heartbeats from the coordinator before the decision, and recorded the abort at
-    /// the home group.
+    /// A participant stopped receiving the coordinator's heartbeats before the decision, and recorded the abort at the
+    /// home group.
     Abandoned,
     /// The client disconnected before the decision, or requested a definite outcome.
     Client,
@@ -289,7 +292,7 @@ impl fmt::Display for AbortCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AbortCause::Conflict { with } => write!(f, "it conflicts with the older transaction {with}"),
-            AbortCause::LockTimeout { by } => write!(f, "transaction {by} held a lock until the time limit"),
+            AbortCause::LockTimeout { by } => write!(f, "it timed out waiting for a lock held by transaction {by}"),
             AbortCause::ReadInvalidated { group, .. } => write!(f, "a value that it read in group {group} has changed"),
             AbortCause::ConditionFailed { group, .. } => write!(f, "a condition did not hold in group {group}"),
             AbortCause::NotPrepared { group } => write!(f, "group {group} did not prepare it"),
@@ -345,8 +348,8 @@ impl CommittedPart {
 pub enum Decision {
     /// Committed.
     Committed {
-        /// Fingerprint of the committed transaction. A participant that holds another transaction under this id drops
-        /// it.
+        /// Fingerprint of the committed transaction. If a participant has prepared a different transaction under this
+        /// id, it drops that transaction.
         fingerprint: Fingerprint,
         /// All participants.
         parts: Vec<CommittedPart>,
@@ -355,10 +358,11 @@ pub enum Decision {
     Aborted(AbortCause),
 }
 
-/// Asks the home group for its recorded decision. If there is none, the home group records this abort as the decision.
+/// Asks the home group for its recorded decision. If there is none, the home group records an abort with the given
+/// cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decide {
-    /// Id of the attempt. The group may never have received it.
+    /// Id of the attempt. The group may never have seen this attempt.
     pub id: TransactionId,
     /// Fingerprint of the transaction, if the sender knows its contents. A sender that knows only the id sends `None`.
     /// With `None`, the group records an abort only if it is responsible for the decision. See `docs/transactions.md`.
@@ -385,8 +389,8 @@ pub enum Verdict {
     /// Abort. The intents are dropped, and a marker rejects a late prepare.
     Abort {
         /// Abort only the transaction with this fingerprint. Another transaction under the same id is not affected.
-        /// `None` aborts any transaction under the id. Only a sender that found the intents and got the decision from
-        /// their home group uses `None`.
+        /// `None` aborts any transaction under the id. A sender uses `None` only after it has found the intents and
+        /// obtained the decision from their home group.
         of: Option<Fingerprint>,
         /// Reason for the abort.
         cause: AbortCause,
@@ -400,27 +404,27 @@ pub enum Resolved {
     Now,
     /// The transaction was already resolved.
     Before,
-    /// The participant had no record of the transaction. An abort leaves a marker. For a commit, the marker has
-    /// expired.
+    /// The participant had no record of the transaction. For an abort, it now stores a transaction marker. For a
+    /// commit, this result means that the marker has expired.
     Nothing,
 }
 
 /// State of a transaction, as its home group knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransactionState {
-    /// Decided. Any replica may answer this.
+    /// Decided. Any replica may return this state.
     Decided(Decision),
-    /// This group has prepared its part and does not know the home group's decision. Only the primary answers this,
-    /// linearizably, and it describes the moment of the response.
+    /// This group has prepared its part and does not know the home group's decision. Only the primary returns this
+    /// state, from a linearizable read. The state holds as of the response.
     Promised {
         /// The home group, which knows the decision.
         home: Participant,
     },
-    /// The home group has no record of the transaction. Only the primary answers this, linearizably. The transaction
-    /// may still be in flight.
+    /// The home group has no record of the transaction. Only the primary returns this state, from a linearizable read.
+    /// The transaction may still be in flight.
     NotSeen,
-    /// There is no record, and the transaction is too old for a new record. A participant that still holds the
-    /// transaction must abort it. A client is told that the outcome has expired.
+    /// The group has no record of the transaction, and the transaction is too old for one to be created. A participant
+    /// that still holds the transaction must abort it. A client is told that the outcome has expired.
     Expired,
 }
 
@@ -429,8 +433,8 @@ pub enum TransactionState {
 pub struct Observations {
     /// One observation per requested key, in order.
     pub observed: Vec<Observed>,
-    /// The read found an intent and had to ask its home group for the decision. The observations may therefore belong
-    /// to different moments.
+    /// Whether the read found an intent and had to ask the intent's home group for the decision. If so, the
+    /// observations may come from different points in time.
     pub met_intents: bool,
 }
 
@@ -524,8 +528,8 @@ pub enum TransactionOperation {
         /// Reads that must still be valid.
         reads: Vec<ReadCheck>,
     },
-    /// Lists the pending transactions of the group, oldest first, linearizably. The response is
-    /// [`TransactionAnswer::List`].
+    /// Lists the pending transactions of the group, linearizably. Transactions in doubt come before unresolved ones,
+    /// and each kind is sorted oldest first. The response is [`TransactionAnswer::List`].
     List {
         /// Maximum number of transactions.
         limit: u32,

@@ -35,7 +35,7 @@ pub struct TransactionRead {
     pub id: TransactionId,
     /// The keys.
     pub keys: Vec<NamedKey>,
-    /// Whether all values must come from one moment.
+    /// Whether all values must come from one consistent snapshot.
     pub consistent: bool,
     /// The client's session token.
     pub session: SessionToken,
@@ -80,7 +80,8 @@ pub struct Committed {
 /// Outcome of a transaction that was not aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitOutcome {
-    /// The transaction is committed. For a read-only transaction, this means that all reads come from one moment.
+    /// The transaction is committed. For a read-only transaction, this means that its reads form one consistent
+    /// snapshot.
     Committed {
         /// Version of each write, in the order of the request.
         versions: Vec<Version>,

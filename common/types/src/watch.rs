@@ -86,14 +86,15 @@ pub struct Change {
     pub kind: ChangeKind,
 }
 
-/// Progress of a watch in one group: its position in the log, and in the initial state if the watch requested it.
+/// Progress of a watch in one group: its position in the log and, if the watch requested the initial state, how much of
+/// that state was sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchPosition {
     /// Position in the log.
     pub cursor: Cursor,
     /// Last key of the initial state that was reported. Empty means that no key was reported yet. `None` means that the
-    /// initial state is complete or was not requested. Changes to keys after this one are not reported yet, because
-    /// their initial state comes later.
+    /// initial state is complete or was not requested. Changes to keys that sort after this key are not reported yet,
+    /// because the watch has not sent their initial state.
     pub loading: Option<Bytes>,
 }
 

@@ -21,7 +21,7 @@ pub struct TwoPhase {
     pub(crate) transactions: BTreeMap<Key, Transaction>,
     pub(crate) reads: BTreeMap<RequestId, MultiGroupRead>,
     pub(crate) look_ups: BTreeMap<RequestId, LookingUp>,
-    /// Resolves and forgets that are queued for each group.
+    /// `Resolve` and `Forget` operations queued for each group.
     pub(crate) resolve_queues: BTreeMap<Participant, ResolveQueue>,
     /// Calls in flight that still need a response.
     pub(crate) pending_calls: BTreeMap<CallId, PendingCall>,
@@ -61,7 +61,7 @@ pub(crate) enum PendingCall {
     Home(Key),
     /// Resolves transactions at a participant.
     Resolve(Participant, Vec<(Key, Verdict)>),
-    /// Lets a home group forget transactions. Each entry has the time at which its retries end.
+    /// Lets a home group forget transactions. Each entry has its retry deadline.
     Forget(Participant, Vec<(TransactionId, Mono)>),
     /// Tells a participant that the coordinator still works on its transactions.
     Heartbeat(Participant),
@@ -69,7 +69,7 @@ pub(crate) enum PendingCall {
     Read(RequestId, usize),
     /// Looks up an intent's transaction at its home group, for one part of a read.
     Intent(RequestId, usize, TransactionId),
-    /// Resolves such an intent at the group of that part.
+    /// Resolves an intent that blocked one part of a read, at the group of that part.
     Cleared(RequestId, usize),
     /// Looks up a transaction at one group.
     LookUp(RequestId, usize),

@@ -1,9 +1,9 @@
 //! Consistent cuts across shard groups, the basis of backups. A pure state machine, like the core of transactions.
 //!
 //! **Guarantee.** [`Cutting`] returns a [`Cut`] only if there was a moment at which all groups were paused. A paused
-//! group prepares and commits no transactions, so its state when its pause began is also its state at that moment. The
-//! cut therefore contains each transaction completely or not at all. If it contains a transaction, it also contains all
-//! transactions that committed before that one began.
+//! group prepares and commits no transactions, so its state at the start of its pause is also its state at that moment.
+//! The cut therefore contains each transaction completely or not at all. If the cut contains a transaction T, it also
+//! contains all transactions that committed before T began.
 //!
 //! **Protocol.** All groups are asked to pause (`Pause`). When the last one has confirmed, all are asked to resume
 //! (`Resume`). Each group then reports whether its pause lasted until this request. If so, the group was still paused
@@ -11,8 +11,9 @@
 //! attempt has a new id.
 //!
 //! **Intents.** A group's snapshot contains values and intents. For each intent, the snapshot of the *home group* tells
-//! whether its transaction was committed at the cut (see [`Verdicts::settle`]). The home group keeps the record of a
-//! commit as long as any participant may hold an intent of it. Its snapshot therefore always gives the same answer.
+//! whether the intent's transaction was committed at the cut (see [`Verdicts::settle`]). The home group keeps a commit
+//! record as long as any participant may hold an intent of that transaction. The home group's snapshot therefore always
+//! gives the same answer.
 //!
 //! **Out of scope.** The caller sets the deadlines, and each pause has its own time limit. The groups store the
 //! snapshots.
@@ -175,7 +176,7 @@ pub enum Unsettled {
         home: Participant,
     },
     /// The home group was not asked, or its answer does not match.
-    #[error("the outcome of transaction {id} was not looked up in group {}", home.group)]
+    #[error("the outcome of transaction {id} was not obtained from group {}", home.group)]
     Unasked {
         /// The transaction.
         id: TransactionId,
@@ -321,7 +322,7 @@ mod tests {
         }
     }
 
-    /// The test above must fail with this bug.
+    /// Checks that the planted bug accepts a lapsed pause, which the previous test must detect.
     #[cfg(feature = "planted-bugs")]
     #[test]
     fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {

@@ -35,7 +35,8 @@ impl TwoPhase {
         self.call_home(key);
     }
 
-    /// Looks up the home group's record before any other action, because a vote shows that there may be one.
+    /// Looks up the home group's record before any abort, because a participant's vote suggests that a decision may
+    /// already exist.
     pub(crate) fn find(&mut self, key: Key, why: Why) {
         self.drop_votes(key);
         self.enter(key, Stage::Finding(why));
@@ -97,7 +98,8 @@ impl TwoPhase {
             (TransactionState::Expired, Why::Expired(_)) => {
                 self.decided(key, Decision::Aborted(AbortCause::Expired), receipt);
             }
-            // The commit was resolved everywhere and then forgotten. The versions of its writes are no longer known.
+            // All participants resolved the commit, and the home group then deleted its record. The versions of the
+            // writes are no longer known.
             (TransactionState::Expired, Why::Resolved) => self.refuse(key, RequestError::OutcomeExpired),
             (TransactionState::NotSeen, Why::Expired(part)) => {
                 let transaction = self.transactions.get(&key);
@@ -111,7 +113,7 @@ impl TwoPhase {
         }
     }
 
-    /// Handles the home group's decision, or its answer that the transaction is too old for one.
+    /// Handles the home group's decision, or its answer that the transaction is too old to be decided.
     pub(crate) fn decided(&mut self, key: Key, decision: Decision, receipt: Receipt) {
         self.drop_votes(key);
         let Some(transaction) = self.transactions.get_mut(&key) else {

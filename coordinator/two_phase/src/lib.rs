@@ -11,8 +11,8 @@
 //! the client and notifies the other participants. A plan with one part takes a single call. A plan without writes and
 //! conditions is only validated. Every call can be repeated, because groups recognise the transaction's id.
 //!
-//! The core does not check whether a vote is durable. Groups answer only with results that are committed and applied in
-//! their log.
+//! The core does not check whether a vote is durable. A group responds only after it has committed and applied the log
+//! entry.
 //!
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,

@@ -62,11 +62,11 @@ impl LookingUp {
 
     /// Combines the answers of all queried groups. Returns `None` while an answer is missing.
     ///
-    /// The answer with the highest weight wins:
-    /// - Only the home group records a commit.
-    /// - A participant that has prepared names the home group. The answer of that group then counts.
-    /// - An error outweighs an abort, because the group that failed may be the home group. Any group records an abort
-    ///   on request.
+    /// The answer with the highest weight wins, for these reasons:
+    /// - A commit is definitive, because only the home group records one.
+    /// - A participant that has prepared names the home group. The home group's answer then takes precedence.
+    /// - An error outweighs an abort. The group that failed may be the home group, and any group records an abort on
+    ///   request.
     /// - `Invalid` comes from a participant that names another home group. The home group is also asked, so `Invalid`
     ///   has the lowest weight.
     fn conclusion(&self) -> Option<Found> {
@@ -100,7 +100,8 @@ impl LookingUp {
         place.and_then(|place| place.found.as_ref())
     }
 
-    /// Adds the home group that a participant named, and returns its index. Returns `None` if it was already asked.
+    /// Adds the home group that a participant named to `places`, and returns its index. Returns `None` if that group
+    /// was already queried.
     fn follow(&mut self, found: &Found) -> Option<usize> {
         let Ok((TransactionState::Promised { home }, _)) = found else {
             return None;

@@ -1,6 +1,6 @@
 //! Deliberate bugs, which prove that the tests can find such bugs.
 //!
-//! Without the feature `planted-bugs`, `planted!` is the constant `false`, so the compiler removes them.
+//! Without the feature `planted-bugs`, `planted!` is the constant `false`, so the compiler removes the bugs.
 
 use crate::core::TwoPhase;
 use crate::transaction::{Key, Outcome, Stage, Transaction};
@@ -46,7 +46,7 @@ bugs! {
     SkipSecondRound,
     /// Reports an abort to the client as soon as it is requested, before it is recorded.
     ReportAbortUnrecorded,
-    /// Treats a participant's silence as a vote against the transaction and tells the others to release their locks.
+    /// Treats a missing vote as a no vote and tells the other participants to release their locks.
     SilenceIsRejection,
     /// Lets the home group forget a transaction as soon as it is decided.
     ForgetUnresolved,
@@ -83,7 +83,7 @@ impl Transaction {
 }
 
 impl TwoPhase {
-    /// Reports an abort with this cause, or else a commit, before the home group has recorded it.
+    /// Reports the outcome before the home group has recorded it: an abort if `abort` is set, otherwise a commit.
     pub(crate) fn answer_unrecorded(&mut self, key: Key, abort: Option<AbortCause>) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;

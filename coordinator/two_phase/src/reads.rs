@@ -1,12 +1,12 @@
-//! Reads of several groups, read-only transactions, and the reads of a transaction with a failed condition.
+//! Multi-group reads, read-only transactions, and validation of a transaction's reads after a failed condition.
 //!
 //! These operations take no locks. The first round reads the values. The second round begins after the last response of
 //! the first. It asks every group whether the versions are unchanged and the keys carry no intents. If so, all values
 //! were current at the moment when the second round began.
 //!
-//! For an intent, the coordinator looks up the transaction at its home group and resolves it. If the transaction is
-//! undecided, the coordinator waits. It then asks the group again. If a value has changed, a read starts over, and a
-//! commit is aborted.
+//! If the validation finds an intent, the coordinator looks up its transaction at the home group and resolves the
+//! intent. If that transaction is undecided, the coordinator waits. The coordinator then repeats the validation. If a
+//! value has changed, a read starts over, and a commit is aborted.
 
 use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedRead, Reply, RequestId};
 use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
@@ -36,11 +36,12 @@ pub(crate) struct MultiGroupRead {
 /// What the client wants to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// Values. With `consistent`, all of them are from one moment.
+    /// Values. With `consistent`, they must come from one consistent snapshot.
     Values { consistent: bool },
-    /// Whether its earlier reads are from one moment.
+    /// Whether the client's earlier reads form one consistent snapshot.
     Validity,
-    /// Whether a failed condition is the outcome. This requires that the transaction's reads were valid at that moment.
+    /// Whether to report a failed condition as the outcome. This requires that the transaction's reads were valid when
+    /// the condition failed.
     FailedCondition(Box<FailedCondition>),
 }
 
@@ -53,7 +54,7 @@ pub(crate) struct FailedCondition {
     pub(crate) participants: usize,
 }
 
-/// The part of one group.
+/// The state of a read in one group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadPart {
     participant: Participant,
@@ -128,7 +129,8 @@ impl MultiGroupRead {
         }
     }
 
-    /// Returns whether the first round suffices.
+    /// Returns whether the read needs no second round. This holds if consistency was not requested, or if a single
+    /// group answered without finding intents.
     fn is_of_one_moment(&self) -> bool {
         match (&self.wanted, self.parts.as_slice()) {
             (Wanted::Values { consistent: false }, _) => true,
@@ -177,7 +179,7 @@ impl TwoPhase {
         }
     }
 
-    /// Starts over after a pause, so that reads of frequently written keys do not add to the load.
+    /// Restarts the read after a pause, so that reads of frequently written keys do not retry in a tight loop.
     fn call_all_later(&mut self, request: RequestId) {
         let at = self.now + self.options.pause;
         let parts = self.reads.get_mut(&request).map(|read| &mut read.parts);
@@ -300,7 +302,7 @@ impl TwoPhase {
         self.end_read(request, Ok(reply), Ended::Committed);
     }
 
-    /// Handles a value that has changed, so that the reads are not from one moment.
+    /// Handles a failed validation: a value has changed, so the reads do not form a consistent snapshot.
     fn invalidated(&mut self, request: RequestId, cause: AbortCause) {
         let Some(read) = self.reads.get_mut(&request) else {
             return;
@@ -387,7 +389,8 @@ impl TwoPhase {
         self.check_again(request, part);
     }
 
-    /// Repeats the validation once all intents are looked up, after a pause if one is still undecided.
+    /// Repeats the validation once all intents are looked up. Pauses first if an intent's transaction is still
+    /// undecided.
     fn check_again(&mut self, request: RequestId, part: usize) {
         let at = self.now + self.options.pause;
         let Some(asked) = self.read_part(request, part).filter(|asked| asked.clearing.is_empty()) else {

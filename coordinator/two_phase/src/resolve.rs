@@ -1,7 +1,7 @@
 //! Notifies the participants of a decision, then lets the home group forget the transaction.
 //!
 //! Each call carries many decisions for one group. Several calls per group can be in flight, because a participant
-//! holds its locks until it is notified. Further decisions wait for the next call.
+//! holds its locks until it is notified. At the limit of concurrent calls, decisions are queued for the next call.
 
 use crate::contract::{CallId, Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of decisions in one call.
 const BATCH: usize = 512;
-/// Maximum number of calls with decisions in flight to one group.
+/// Maximum number of `Resolve` calls in flight to one group.
 const RESOLVES_AT_ONCE: usize = 8;
 
 /// Work queued or in flight for one group.
@@ -23,11 +23,11 @@ const RESOLVES_AT_ONCE: usize = 8;
 pub(crate) struct ResolveQueue {
     /// Decisions to send.
     pub(crate) decisions: BTreeMap<Key, Verdict>,
-    /// Calls with decisions in flight.
+    /// `Resolve` calls in flight.
     pub(crate) resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
     pub(crate) resolve_after: Option<Mono>,
-    /// Transactions that the group may forget, each with the time at which retries end.
+    /// Transactions that the group may forget, each with its retry deadline.
     pub(crate) forgets: BTreeMap<TransactionId, Mono>,
     pub(crate) forgetting: Option<CallId>,
 }

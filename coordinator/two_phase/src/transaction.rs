@@ -8,9 +8,9 @@ use fulcrum_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Identifies a transaction in flight.
-/// If a client uses an id twice, the fingerprint distinguishes the two transactions. The groups decide which of them is
-/// rejected, because this coordinator cannot know whether the other one was committed before.
+/// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
+/// transactions. The groups decide which one to reject, because this coordinator cannot know whether either has already
+/// committed.
 pub(crate) type Key = (TransactionId, Fingerprint);
 
 /// A transaction in flight.
@@ -29,7 +29,7 @@ pub(crate) struct Transaction {
     pub(crate) stage: Stage,
     /// When the current stage began.
     pub(crate) since: Mono,
-    /// The call to the home group, or its next repetition.
+    /// The call in flight to the home group, or the time of its next retry.
     pub(crate) home: Wait,
     /// Why this attempt can no longer commit, if that is known.
     pub(crate) evidence: Option<Evidence>,
@@ -38,14 +38,14 @@ pub(crate) struct Transaction {
     /// The newest receipt of each group. Together, the receipts of all parts cover all writes.
     pub(crate) receipts: BTreeMap<Participant, Receipt>,
     pub(crate) rounds: u32,
-    /// The decision for the participants. `unresolved` lists those that have not confirmed it.
+    /// The decision to send to the participants. `unresolved` lists the participants that have not confirmed it.
     pub(crate) verdict: Option<Verdict>,
     pub(crate) unresolved: BTreeSet<Participant>,
     /// Whether the home group may forget the transaction after all participants have confirmed.
     pub(crate) forget: bool,
     /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) leave: Option<Mono>,
-    /// Whether the end of the transaction was reported.
+    /// Whether `Observation::Ended` was already emitted, or is left to the validation of the reads.
     pub(crate) ended: bool,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Standing {
 pub(crate) enum Stage {
     /// Collects votes, or waits for the decision of a one-group transaction.
     Preparing,
-    /// Looks up the home group's record, because a participant's vote shows that there may be one.
+    /// Looks up the home group's record, because a participant's vote suggests that a decision may already exist.
     Finding(Why),
     /// Waits for the home group's vote, which is the decision. All other participants have voted yes.
     Deciding,
@@ -84,7 +84,7 @@ pub(crate) enum Stage {
 pub(crate) enum Why {
     /// A participant has resolved a commit.
     Resolved,
-    /// A participant considers the transaction too old (30 s). The index is that of its part.
+    /// A participant considers the transaction too old (30 s). The value is the index of that participant's part.
     Expired(usize),
 }
 
@@ -252,7 +252,7 @@ impl Transaction {
         self.votes.get(part).is_some_and(|standing| !standing.unsure)
     }
 
-    /// Returns the abort cause if the home group holds another transaction with the same id.
+    /// Returns the abort cause to use when the home group holds another transaction with the same id.
     pub(crate) fn refused_by_home(&self) -> AbortCause {
         AbortCause::NotPrepared {
             group: self.plan.home.group,
@@ -266,8 +266,8 @@ impl Transaction {
         })
     }
 
-    /// Returns the abort cause when the time for votes runs out.
-    /// It names the first participant without a yes. The home group comes last, because it votes last.
+    /// Returns the abort cause when the time for votes runs out. The cause names the first participant without a yes
+    /// vote. It names the home group only if all other participants voted yes, because the home group votes last.
     pub(crate) fn missing_vote(&self) -> AbortCause {
         let is_home = |planned: &PlannedPart| planned.participant == self.plan.home;
         let missing = self.plan.parts.iter().zip(&self.votes).filter(|(_, s)| s.yes.is_none());
@@ -303,7 +303,7 @@ impl Transaction {
     }
 }
 
-/// Converts an abort to a response. A failed condition is an outcome, every other cause is an error.
+/// Converts an abort to a response. A failed condition becomes a normal reply. Every other cause becomes an error.
 pub(crate) fn aborted(id: TransactionId, cause: AbortCause, receipt: &Receipt) -> Result<Reply, RequestError> {
     match cause {
         AbortCause::ConditionFailed {

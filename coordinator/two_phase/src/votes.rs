@@ -167,8 +167,8 @@ impl TwoPhase {
         let cause = match cause {
             AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
                 self.validate_reads(key, cause, &receipt, &reads);
-                // A later lookup may return the home group's record. The record must not name a failed condition
-                // before the reads are validated.
+                // A later lookup may return the home group's record. That record must not give a failed condition as
+                // the abort cause before the reads are validated.
                 AbortCause::NotPrepared { group }
             }
             cause => cause,
@@ -199,9 +199,8 @@ impl TwoPhase {
         self.end_if_done(key);
     }
 
-    /// Validates the reads in other groups after a condition failed.
-    /// The failed condition is the outcome only if all reads were valid at that moment. The callers wait for the
-    /// validation, while the transaction itself is aborted.
+    /// Validates the reads in other groups after a condition failed. The failed condition is the outcome only if all
+    /// reads were valid at that moment. The transaction is aborted at once, but its callers wait for the validation.
     fn validate_reads(
         &mut self,
         key: Key,
@@ -218,7 +217,7 @@ impl TwoPhase {
         let participants = transaction.plan.parts.len();
         let failed = FailedCondition { reply, participants };
         let read = MultiGroupRead::of_failed_condition(key.0, failed, reads, transaction.began, self.now);
-        // The validation reports the end of the transaction.
+        // The validation, not this transaction, emits `Observation::Ended`.
         transaction.ended = true;
         for request in std::mem::take(&mut transaction.callers) {
             if let Some(known) = self.requests.get_mut(&request) {

@@ -32,7 +32,8 @@ fn broken_by(make: impl FnOnce() -> Simulation + std::panic::UnwindSafe) -> (Vec
     ran.unwrap_or_else(|_| (vec!["an assertion of the core failed".into()], Figures::default()))
 }
 
-/// The effects of a coordinator. With 500 seeds or more, a coordinator must crash before each of them at least once.
+/// The kinds of coordinator effects. In a run of 500 or more seeds, a coordinator must crash just before each kind at
+/// least once.
 const EFFECTS: [&str; 11] = [
     "transact",
     "prepare",
@@ -101,13 +102,13 @@ fn the_same_seed_gives_the_same_trace() {
     }
 }
 
-/// A few hundred seeds find most planted bugs. The golden scripts cover each of them.
+/// A few hundred seeds find most planted bugs. The golden scripts cover every planted bug of the transaction core.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn random_seeds_find_the_planted_bugs() {
     use fulcrum_two_phase::planted::Bug;
     let mut survivors = Vec::new();
-    // This simulation does not make backup cuts. The simulation of whole nodes covers their planted bug.
+    // This simulation does not make backup cuts. The simulation of whole nodes covers `TrustLapsedPauses`.
     for bug in Bug::ALL.iter().filter(|bug| **bug != Bug::TrustLapsedPauses) {
         let found = (0..600).find(|seed| !broken_by(|| Simulation::with_bug(*seed, *bug)).0.is_empty());
         match found {

@@ -1,4 +1,4 @@
-//! Tests cuts through groups that answer, return errors or do not respond.
+//! Tests of cuts with fake groups that answer, return errors or do not respond.
 
 use super::*;
 use fulcrum_common::audit::AuditConfig;
@@ -11,7 +11,8 @@ use fulcrum_types::{
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Groups that confirm every step of a cut. On the first call, they can also create a keyspace.
+/// Fake groups that confirm every step of a cut. If `makes` is set, the first call also creates a keyspace with that
+/// name.
 struct FakeGroupClient {
     store: ClusterStore,
     makes: Mutex<Option<&'static str>>,
@@ -203,7 +204,8 @@ async fn a_keyspace_that_is_being_dropped_does_not_prevent_backups() {
     );
 }
 
-/// If the group were ignored, the backup could contain the transaction in one saved group but not in another.
+/// If the backup ignored the home group without a primary, it could contain the transaction in one saved group but not
+/// in another.
 #[tokio::test]
 async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_backup() {
     let (service, groups) = service(None).await;

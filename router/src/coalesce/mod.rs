@@ -6,10 +6,10 @@
 //! Each write still has its own key, lock check, condition and stored outcome for retries.
 //!
 //! **Errors.** If an error may concern only one operation, the router splits the request and sends the operations
-//! alone. Examples are a key that moved to another group, values that are too large together, a lock, and a lost
-//! history of a session. If an error concerns all operations, such as a lost response or a node that is not the
-//! primary, the router retries the request as a whole. If an operation may have been applied before the split, the
-//! router remembers that.
+//! individually. Examples are a key that moved to another group, values that are too large together, a lock, and a
+//! session whose history was lost. If an error concerns all operations, such as a lost response or a node that is not
+//! the primary, the router retries the request as a whole. If the request may have been applied before the split, each
+//! operation inherits that unknown outcome.
 //!
 //! **Order.** Writes to one group are sent in their order in the message, so two writes of one key are applied in that
 //! order. The exception is a write that must be sent again. For example, the router sends a write again if its key was
@@ -29,8 +29,8 @@ use fulcrum_common::wire::batch::PassthroughKind;
 use fulcrum_types::{Operation, Query, ReadRequest};
 use std::sync::Arc;
 
-/// Maximum number of operations in a coalesced request. At this size, the cost per request is already small compared to
-/// that of the operations, and other requests do not wait long.
+/// Maximum number of operations in a coalesced request. At this size, the per-request overhead is already small
+/// compared to the cost of the operations, and other requests do not wait long.
 const MOST: usize = 64;
 
 /// A coalesced request, or a single operation that could not be coalesced.
@@ -60,8 +60,8 @@ impl Coalescer {
         self.gets.take(get)
     }
 
-    /// Adds a write to those of its group. If the write does not fit, returns the earlier writes, which must be sent
-    /// first.
+    /// Buffers a write for its group. If the write cannot be coalesced with the group's buffered writes, returns the
+    /// buffered writes as a request. The caller must send that request first.
     pub(crate) fn take_write(
         &mut self,
         write: SingleWrite<'_>,

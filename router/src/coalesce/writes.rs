@@ -122,8 +122,8 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
     writes.into_iter().map(alone).collect()
 }
 
-/// The writes of one message that have not been sent yet. There is one open request per group, so that the writes to a
-/// group are sent in their order.
+/// The writes of one message that have not been sent yet. Each group has one request under construction, so that the
+/// writes to a group are sent in message order.
 #[derive(Default)]
 pub(super) struct WriteCoalescer {
     open: HashMap<GroupId, Writes, RandomState>,

@@ -1,4 +1,4 @@
-//! Tests each rule with a table of cases, and the router with a shard-node that sends invalid receipts.
+//! Table-driven tests of each rule, and tests of the router against a fake shard-node that sends invalid receipts.
 
 use super::*;
 use crate::dispatch::Dispatch;
@@ -322,7 +322,7 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
         };
         assert_eq!(found(&request, &linearizable), None);
     }
-    // A lookup's receipt has a position far behind the write itself.
+    // The router also checks that a lookup's receipt comes from the right group.
     let request = request(&keyspace, Operation::Outcome(key));
     let reply = Reply::Answered(Box::new(Answered {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),
@@ -411,7 +411,7 @@ fn a_response_without_a_valid_receipt_is_a_violation() {
     }
 }
 
-/// A shard-node that answers every request immediately with this receipt.
+/// A fake shard-node that answers every request immediately with this receipt.
 struct FixedReceiptShard(Receipt);
 
 impl FixedReceiptShard {
@@ -423,7 +423,7 @@ impl FixedReceiptShard {
                 let outcomes = vec![Some(v1::WriteOutcome::default()); requests.len()];
                 answers.push_passthrough_many(id, &outcomes, receipt, &about, Vec::new());
             }
-            // A response to a get without a value has the same encoding.
+            // Also serves gets: a `GetResponse` without a value has the same encoding as this `WriteResponse`.
             _ => {
                 let response = v1::WriteResponse {
                     outcome: None,
@@ -490,8 +490,8 @@ impl Shard for FixedReceiptShard {
     }
 }
 
-/// Sends an operation through a router. All its shard-nodes answer with this receipt. Returns the result and the
-/// router's metrics.
+/// Sends an operation through a router whose fake shard-nodes all answer with the receipt from `make`. Returns the
+/// result and the router's metrics.
 async fn reported(make: impl Fn(GroupId) -> Receipt, operation: Operation) -> (Result<Reply, RequestError>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (map, keyspace) = map(Mode::Sync, &listener.local_addr().unwrap().to_string());

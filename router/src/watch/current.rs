@@ -5,14 +5,14 @@
 //!
 //! **Protocol.** For each page:
 //!
-//! 1. Read the rows after the last key sent, exactly as some log entry P left them.
+//! 1. Read the rows after the last key sent, exactly as of some log entry P.
 //! 2. Follow the log to P or slightly further, to an entry C. Send changes of keys that were sent with earlier pages.
 //!    Drop changes of keys after this page, because their page will be read at C or later.
 //! 3. Send the page together with the changes of its own keys between P and C. The cursor is now at C.
 //!
-//! The cursor thus keeps up with the log, however large the keyspace is. A token from between two pages resumes with
-//! the next page. The idea comes from watermark-based snapshots in change data capture: Andreakis and Papapanagiotou,
-//! *DBLog*, 2019.
+//! The cursor thus keeps up with the log, however large the keyspace is. A watch token issued between two pages resumes
+//! the watch at the next page. The idea comes from watermark-based snapshots in change data capture: Andreakis and
+//! Papapanagiotou, *DBLog*, 2019.
 
 use super::follow::{FRESH, GroupWatcher, WatchPage};
 use crate::scan::{after_prefix, successor};
@@ -127,7 +127,7 @@ impl GroupWatcher {
     }
 }
 
-/// Returns whether changes of the entry at `position` are still missing from the watch.
+/// Returns whether the cursor has not yet passed all changes of the log entry at `position`.
 fn is_before(cursor: Cursor, position: LogPosition) -> bool {
     let at = cursor.position.index;
     at < position.index || (at == position.index && cursor.part.is_some())

@@ -1,8 +1,8 @@
 //! Follows one group's log for one watch, step by step.
 //!
-//! A step requests the changes after the cursor. The node waits up to 500 ms for a change. A response without changes
-//! tells the client that nothing happened, and how fresh that information is. If a node is unreachable or cannot prove
-//! that it is fresh, the step goes to another replica. If no replica serves the group for [`GROUP_TIMEOUT`], the watch
+//! Each step requests the changes after the cursor. The node waits up to 500 ms for a change. An empty response tells
+//! the client that nothing changed, and includes a staleness bound. If a node is unreachable or cannot prove the bound,
+//! the router retries the step on another replica. If no replica serves the group for [`GROUP_TIMEOUT`], the watch
 //! ends. The client can resume it later.
 
 use super::{ResponseSender, request};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum staleness that a replica must prove before it may report that nothing changed.
+/// Staleness bound that a replica must prove before it may report that nothing changed.
 pub(super) const FRESH: Level = Level::Bounded(Duration::from_secs(2));
 /// How long a node waits for a change. This is shorter than the router's timeout for a node's response.
 const WAIT: Duration = Duration::from_millis(500);
@@ -92,7 +92,8 @@ impl GroupWatcher {
         }
     }
 
-    /// Sends a read until it is answered, fails with a final error, or the group has been unavailable for too long.
+    /// Retries a read until it succeeds, fails with a non-retryable error, or the group has been unavailable for
+    /// `GROUP_TIMEOUT`.
     pub(super) async fn ask(&self, level: Level, query: Query) -> Result<Answered, RequestError> {
         let began = Instant::now();
         let mut pause = PAUSE_MIN;

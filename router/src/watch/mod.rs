@@ -10,8 +10,8 @@
 //! watch and fills no buffers. Steps go to the primary first, because it has the newest changes, and to another replica
 //! if the primary fails.
 //!
-//! The router keeps no state that the watch token does not contain. The first message contains the positions of all
-//! groups. Each later message contains the new position of one group.
+//! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
+//! later message contains the new position of one group.
 //!
 //! **Not implemented.**
 //!
@@ -45,12 +45,12 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Maximum number of messages that wait for a client. The tasks of the groups block when it is reached.
+/// Maximum number of messages queued for a client. The per-group tasks block while the queue is full.
 const AHEAD: usize = 4;
 
 type ResponseSender = mpsc::Sender<Result<v1::WatchResponse, Status>>;
 
-/// Limits the number of groups that all watches of a router follow.
+/// Limits the total number of groups followed by this router's watches.
 #[derive(Clone)]
 pub(crate) struct WatchLimiter {
     metrics: Arc<Metrics>,
@@ -160,7 +160,10 @@ fn positions_of(mut token: WatchToken, groups: &[GroupId]) -> Result<BTreeMap<Gr
     let known = groups.iter().map(|group| match token.groups.remove(group) {
         Some(position) => Ok((*group, position)),
         None => Err(RequestError::Invalid {
-            reason: format!("the watch token has no position for group {group}; use a token of a watch for the same keyspace and keys"),
+            reason: format!(
+                "the watch token has no position for group {group}; use a token from a watch on the same keyspace \
+                 and keys"
+            ),
         }),
     });
     known.collect()

@@ -314,7 +314,7 @@ async fn rejects_a_second_node_with_the_same_number(world: &World) {
     assert_eq!(status.code(), Some(1));
     let log = second.log();
     assert!(log.contains("n1 is alive with another data directory"), "{log}");
-    // A copy of the directory that the node uses.
+    // Start another process on a copy of the running node's data directory.
     let copy = world.data_dir(98);
     let copied = std::process::Command::new("cp")
         .arg("-r")
@@ -393,7 +393,7 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         assert_eq!(code, Some(2), "{said}");
         assert!(said.contains(named), "the output lacks '{named}': {said}");
     }
-    // This also applies to environment variables, and to settings of another service.
+    // An invalid environment variable also stops the process. Here it names a setting of another service.
     let reported = std::process::Command::new(router)
         .env("FULCRUM__SHARD_NODE__NODE", "1")
         .output()

@@ -27,7 +27,7 @@ const HERE: &str = "127.0.0.1";
 const ROLE: &str = "fulcrum-service";
 const INTRUDER: &str = "intruder";
 
-/// A node that serves its port but has no etcd.
+/// Test fixture for a node that accepts connections but has no etcd.
 struct World {
     folder: TempDir,
     authority: Authority,
@@ -205,7 +205,8 @@ async fn older_tls_versions_and_plain_text_are_rejected() {
 #[tokio::test]
 async fn settings_allow_direct_clients_and_encrypt_metrics() {
     let mut world = World::new();
-    // The last name is the one that the intruder configures as `service_name`, and that it requires of servers.
+    // The intruder configures `INTRUDER` as its `service_name`, so it accepts only server certificates that contain
+    // this name.
     world.own = world.authority.sign("node", &[ROLE, HERE, INTRUDER], Holds::Now);
     let client = world.authority.sign("client", &["application"], Holds::Now);
     let settings = [
@@ -322,7 +323,7 @@ async fn reaches_only_the_client_api(world: &World, node: &Node) {
     );
 }
 
-/// Writes the original certificate to another file, for a caller.
+/// Writes the node's original certificate to another file, for use as a client certificate.
 fn restored(world: &World, certificate: &[u8]) -> Signed {
     let copy = world.folder.path().join("copy.pem");
     std::fs::write(&copy, certificate).unwrap();
@@ -348,7 +349,7 @@ async fn an_authority_can_be_replaced_without_an_outage() {
     })
     .await;
     assert!(node.accepts(&of_next).await && node.accepts(&world.own).await);
-    // The node rejects an authority that did not sign the node's own certificate.
+    // The node rejects a new CA file if that CA did not sign the node's own certificate.
     std::fs::copy(next.file(), world.authority.file()).unwrap();
     until(
         "the node rejects an authority that did not sign its own certificate",
@@ -380,7 +381,7 @@ async fn silent_connections_do_not_block_others() {
     node.has_refused("timeout", &["in time"]).await;
     let last = silent.last_mut().unwrap();
     let mut answer = Vec::new();
-    // A reset also ends the connection.
+    // Ignore read errors: a connection reset also counts as a closed connection.
     let _ = last.read_to_end(&mut answer).await;
     assert!(answer.is_empty(), "a silent connection received data");
     assert!(served.is_alive().await);

@@ -1,4 +1,4 @@
-//! Tests of the services as real processes. They form one program, because each further program costs build time.
+//! Tests of the services as real processes. All tests share one binary, because each additional binary adds build time.
 
 mod encrypted;
 mod end_to_end;

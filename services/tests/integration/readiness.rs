@@ -60,7 +60,7 @@ async fn routers_and_coordinators_are_ready_exactly_while_they_serve() {
     answers_requests_in_flight(&mut world, coordinator, &alone, &probed).await;
 }
 
-/// Waits until all probes report this readiness.
+/// Waits until `/readyz` returns `status` at every address.
 async fn are(status: u16, probed: &[String]) {
     for probed in probed {
         until(&format!("the readiness becomes {status}"), || {
@@ -71,7 +71,8 @@ async fn are(status: u16, probed: &[String]) {
     }
 }
 
-/// Without etcd, or with a failed node, routers and coordinators must stay ready. Another router could serve no better.
+/// Routers and coordinators must stay ready while etcd or a node is down. Sending clients to another router would not
+/// help.
 async fn does_not_depend_on_others(world: &mut World, probed: &[String]) {
     world.etcd.stop();
     world.nodes[0].pause();

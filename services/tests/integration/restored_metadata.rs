@@ -47,7 +47,7 @@ fn keyspaces(world: &World) -> Vec<String> {
     names
 }
 
-/// Every node is ready, so every group has a primary and all its replicas are in sync.
+/// Waits until every node is ready. Every group then has a primary, and all its replicas are in sync.
 async fn all_in_sync(world: &World) {
     until("all replicas are in sync", || world.all_ready()).await;
 }
@@ -66,7 +66,8 @@ async fn go_on_after_a_snapshot(world: &mut World) -> PathBuf {
     create(world, "late");
     world.ok(&["keyspace", "drop", "dropped", "--yes"]);
     fail_over(world, "2").await;
-    // Nodes write their witness and their copy up to 200 ms after a change.
+    // Wait until the nodes have updated their local copy of the metadata and the witness that detects a rollback. This
+    // takes up to 200 ms after a change.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     snapshot
 }
@@ -122,7 +123,7 @@ async fn a_cluster_survives_a_metadata_store_restored_from_a_snapshot() {
         assert!(metrics.contains("fulcrum_metadata_rolled_back 1"), "{metrics}");
     }
 
-    // Processes that start now must not trust the old state either, and groups must still fail over.
+    // Processes that start after the restore must also detect the rollback, and groups must still fail over.
     restart_router(&mut world);
     for node in 1..=NODES {
         world.nodes[node - 1].kill();

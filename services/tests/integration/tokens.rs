@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Settings need `'static` strings, so this leaks the path.
+/// Leaks the path as a string, because settings need `'static` strings.
 fn kept(path: &Path) -> &'static str {
     Box::leak(path.display().to_string().into_boxed_str())
 }
@@ -217,7 +217,7 @@ async fn a_revocation_reaches_all_processes(tokens: &Tokens, root: &Path, app: &
     .await;
     assert_eq!(tokens.refused(Some(app), &["get", "orders", "k"]), "UNAUTHENTICATED");
     let begun = crate::support::now();
-    // The node must also reject the token, once it learns of the revocation by its watch.
+    // The node must also reject the token, once its watch on the metadata store delivers the revocation.
     loop {
         match orders.get("k").await {
             Err(error) => break assert_eq!(error.request_error(), Some(&RequestError::Unauthenticated)),

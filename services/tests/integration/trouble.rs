@@ -165,7 +165,8 @@ async fn a_group_with_a_missing_node_serves_and_is_rebuilt() {
     assert!(!short(&world));
 }
 
-/// Nodes keep some file descriptors in reserve. Otherwise, a node could open no data files and would stop.
+/// Nodes keep some file descriptors in reserve. Otherwise, connections could use all descriptors, and the node would
+/// fail to open data files and stop.
 #[tokio::test]
 async fn a_node_survives_more_connections_than_its_file_limit() {
     let Some(mut world) = World::new().await else { return };
@@ -209,8 +210,8 @@ fn is_closed(mut connection: &TcpStream) -> bool {
     }
 }
 
-/// Replaces a backup by the missing node in the cluster map and in the group's configuration. Fulcrum itself never does
-/// this.
+/// Replaces a backup replica with the nonexistent node `MISSING`, in the cluster map and in the group's configuration.
+/// Fulcrum itself never does this.
 async fn add_a_missing_node(world: &World) {
     let id = ClusterId::new("test").unwrap();
     let store = ClusterStore::open(Arc::new(world.etcd.metadata()), id).await.unwrap();

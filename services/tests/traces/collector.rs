@@ -59,7 +59,8 @@ impl Seen {
     }
 }
 
-/// A relay of third-party collectors. Spans that pass through unchanged prove that these collectors understand them.
+/// The `relay.py` process, which forwards spans through third-party OTLP implementations. A span that passes through
+/// unchanged proves that these implementations can parse it.
 pub struct Between {
     process: Child,
     address: String,

@@ -1,4 +1,4 @@
-//! Traces from the client to the backups, with real processes and a collector.
+//! Tests that traces reach from the client to the backup replicas, with real processes and a collector.
 
 mod collector;
 #[allow(dead_code, reason = "the other tests use the rest")]
@@ -18,7 +18,7 @@ use tokio_stream::StreamExt;
 const ROUTER: &str = "fulcrum-router";
 const NODE: &str = "fulcrum-shard-node";
 
-/// Runs the tests one after another. Each loads disk and processors too much for a second cluster.
+/// Serializes the tests. One cluster uses too much disk and CPU for a second one to run concurrently.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
 thread_local! {
@@ -109,7 +109,7 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
         for seen in collector.trace(id) {
             *counts.entry(seen.named()).or_insert(0) += 1;
         }
-        // Whether a read has to wait also depends on the machine.
+        // Ignore `wait` spans, because it depends on timing whether a read has to wait.
         counts.remove(WAIT);
         counts
     };
@@ -136,7 +136,7 @@ fn one<'a>(spans: &'a [Seen], service: &str, name: &str) -> &'a Seen {
     found[0]
 }
 
-/// Checks that each span is a child of the previous one and within its time.
+/// Checks that each span is a child of the previous one, and begins and ends while that parent is open.
 fn chain(spans: &[&Seen]) {
     for pair in spans.windows(2) {
         let (parent, child) = (pair[0], pair[1]);
@@ -288,7 +288,8 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
         groups.push(served.attribute("fulcrum.group"));
     }
     assert_ne!(groups[0], groups[1]);
-    // The resolve follows the response. Its span is a child of the commit, but ends later.
+    // The coordinator resolves the transaction after it responds. The `resolve` span is therefore a child of the
+    // `commit` span, but ends later.
     let resolve = one(&spans, ROUTER, "resolve");
     assert!(resolve.is_child_of(commit));
     written(&spans, resolve, one(&spans, NODE, "resolve"));
@@ -460,7 +461,7 @@ async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// Only the first pages of a long scan are traced. The others are counted.
+/// Only the first pages of a long scan get spans. Later pages are only counted.
 async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
     const FOLLOWED: usize = 8;
     let stock = client.keyspace("stock").within(TIMEOUT);
@@ -492,7 +493,7 @@ async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
 /// `fulcrum --trace` prints the id of its trace.
 async fn a_command(world: &World, collector: &Collector, endpoint: &str) -> u128 {
     let mut command = world.command(&["--trace", endpoint, "put", "orders", "by-command", "v"]);
-    // A blocking task, so that the collector can continue.
+    // Run the command on a blocking thread, so that the collector keeps running on the runtime.
     let output = tokio::task::spawn_blocking(move || command.output()).await;
     let output = output.unwrap().unwrap();
     let reported = String::from_utf8_lossy(&output.stderr);
@@ -514,7 +515,7 @@ async fn a_command(world: &World, collector: &Collector, endpoint: &str) -> u128
     id
 }
 
-/// Every request is traced, no collector takes the spans, and more spans arrive than the queue can hold.
+/// Every request is traced while no collector is listening, so the span queue overflows.
 #[tokio::test]
 async fn requests_succeed_without_a_collector() {
     let _alone = ALONE.lock().await;

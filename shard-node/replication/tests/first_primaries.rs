@@ -33,7 +33,7 @@ fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
         Effect::Write { id, .. } => Some(*id),
         _ => None,
     });
-    // A replica proposes itself only after its hard state is durable.
+    // A replica proposes itself as primary only after its hard state is durable.
     let through = writes
         .max()
         .expect("the replica must write the configuration that it accepts");

@@ -1,9 +1,9 @@
 //! Faults that never heal: every combination of up to three faults in a group of three replicas.
 //!
-//! If some member could lead, the group must accept writes within 10 s and keep accepting them. A member could lead if
-//! its disk works, it reaches the metadata store (`sync` and `async`), and it has two-way links to `min_in_sync - 1` other members with
-//! working disks. All faults start at once, while all replicas are in sync. Each combination runs in every mode, with
-//! every initial primary, and with and without traffic.
+//! If some member could lead, the group must accept writes within 10 s and keep accepting them. To lead, a member needs
+//! a working disk and two-way links to `min_in_sync - 1` other members with working disks. In `sync` and `async`, it
+//! must also reach the metadata store. All faults start at once, while all replicas are in sync. Each combination runs
+//! in every mode, with every initial primary, and with and without traffic.
 //!
 //! `LASTING_FAULTS="sync n1 idle: n1-x->n2, n2 is dead"` replays one run and prints its trace.
 
@@ -129,7 +129,7 @@ fn healthy(mode: Mode, primary: NodeId) -> World {
     world
 }
 
-/// Runs the faults. Returns the time, in milliseconds after they began, from which all writes succeeded. None if the
+/// Injects the faults and runs the group. Returns how many milliseconds later all writes began to succeed. None if the
 /// group did not recover.
 fn recovery(world: &mut World, faults: &[Fault], idle: bool) -> Option<u64> {
     faults.iter().for_each(|fault| fault.strike(world));

@@ -1,6 +1,6 @@
-//! The primary of five voters has died. Only one surviving voter reaches every replica, and it lacks the last
-//! acknowledged write. It cannot lead in `raft`, so the group stalls until the network is repaired. In `paxos`, it
-//! fetches the write from another voter and continues.
+//! The primary of five voters has died. Only one surviving voter, the hub, reaches all other survivors, and the hub
+//! lacks the last acknowledged write. In `raft`, the hub cannot lead, so the group stalls until the network is
+//! repaired. In `paxos`, the hub fetches the write from another voter and leads.
 
 #[allow(dead_code, reason = "each test uses its part of the world")]
 mod world;
@@ -36,7 +36,8 @@ fn time_to_write(world: &mut World, most: u64) -> Option<u64> {
     None
 }
 
-/// Returns how long the group accepted no writes while only one replica reached the others. None if it stalled.
+/// Returns how long the group accepted no writes while only the hub reached all other survivors. None if the group
+/// stalled until the network was repaired.
 fn outage(mode: Mode) -> Option<u64> {
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
     options.min_in_sync = 3;

@@ -1,6 +1,6 @@
-//! In a `sync` group of three, one or two disks go back to older copies, and the disk version does not reveal it. Nodes
-//! also crash and restart. Acknowledged entries must survive as long as one member of the in-sync set returns with its
-//! newest disk.
+//! In a `sync` group of three, one or two disks revert to older copies, and the disk version does not reveal the
+//! reversion. Nodes also crash and restart. Acknowledged entries must survive as long as one member of the in-sync set
+//! returns with its newest disk.
 
 #[allow(dead_code, reason = "this test uses a part of the world")]
 mod world;
@@ -58,7 +58,7 @@ fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
     let mut reverted: Vec<NodeId> = world.nodes.keys().copied().filter(|id| *id != intact).collect();
     reverted.iter().for_each(|id| world.copy_disk(*id));
     if rng.chance(30) {
-        // Begin a new epoch, so that the copies are of an older one.
+        // Begin a new epoch, so that the disk copies belong to an older epoch.
         if let Some(old) = primary(&world) {
             world.crash(old);
             world.pass(3_000);
@@ -104,7 +104,7 @@ fn acknowledged_entries_survive_older_copies_of_disks() {
     );
 }
 
-/// Without the protection, the same runs lose acknowledged entries or never recover.
+/// With the planted bug `TrustOldCopy`, some of the same runs lose acknowledged entries or never recover.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn the_check_finds_a_replica_that_trusts_an_older_copy() {

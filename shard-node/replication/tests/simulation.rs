@@ -98,7 +98,7 @@ impl Simulation {
         self.ids[at]
     }
 
-    /// Usually a primary that is ready, otherwise a random node.
+    /// Picks the node for the next write: usually a ready primary, otherwise a random node.
     fn writer(&mut self) -> NodeId {
         let time = self.world.time;
         let ready = |id: &&NodeId| self.world.nodes[id].status(time).is_some_and(|s| s.ready);
@@ -218,18 +218,19 @@ impl Simulation {
         }
     }
 
-    /// Removes or adds a replica, as placement does but less carefully. Removes one only while another member of the
-    /// in-sync set remains. In `sync`, a replica that was outside the set can lose its data before it is added again.
+    /// Removes or adds a replica, like placement but with fewer safety checks. Removes a replica only while another
+    /// member of the in-sync set remains. In `sync`, a replica that was outside the set can lose its data before it is
+    /// added again.
     fn change_replicas(&mut self, id: NodeId) {
         let c = &self.world.configuration;
         let mut changed = c.clone();
-        // In a voting group, the remaining voters could be too few while one has lost its data.
+        // Do not change a voting group while a voter has lost its data, because too few intact voters could remain.
         let is_risky = self.world.options.mode.is_voting() && !self.has_intact_voters(1);
         if c.epoch == Epoch::ZERO || c.primary == Some(id) || is_risky {
             return;
         }
         if !c.replicas.contains(&id) {
-            // In `async`, this data can be the only record of lost entries.
+            // Never wipe the disk in `async`, where it can hold the only record of lost entries.
             if !self.is_member_anywhere(id) && self.loses_disks && self.rng.chance(50) {
                 self.world.wipe(id);
                 self.world.restart(id);
@@ -280,8 +281,8 @@ impl Simulation {
         }
     }
 
-    /// Whether a present or future primary could remove a voter, because it knows a list of replicas without it. Two
-    /// voters do not survive the loss of a disk.
+    /// Whether a current or future primary could remove a voter, because some known list of replicas omits that voter.
+    /// A group of two voters does not survive the loss of a disk.
     fn may_remove_voters(&self) -> bool {
         let w = &self.world;
         let received = w.nodes.values().filter_map(|node| node.record.clone());
@@ -289,12 +290,12 @@ impl Simulation {
         lists.any(|c| c.replicas.len() < self.ids.len())
     }
 
-    /// Loses the disk of a node, if the group can survive that.
+    /// Wipes or reverts the disk of a node, if the group can survive that.
     fn lose_disk(&mut self, id: NodeId) {
         let survives = self.loses_disks && self.survives_loss_of(id);
         let w = &self.world;
         if survives {
-            // Half of the lost disks return as a copy from an earlier call.
+            // In half of the cases, revert the disk to the copy from an earlier call instead of wiping it.
             match w.copies.contains_key(&id) && w.time.is_multiple_of(2) {
                 true => self.world.revert_disk(id, true),
                 false => self.world.wipe(id),
@@ -498,7 +499,7 @@ impl Simulation {
 /// simulation of nodes (`tests/mutants.txt`) or a golden script finds them.
 #[cfg(feature = "planted-bugs")]
 const TOO_RARE: [Bug; 15] = [
-    // A restarted replica waits for longer than `grace` anyway before it campaigns.
+    // Even with this bug, a restarted replica waits longer than `grace` before it campaigns.
     Bug::ForgetGrace,
     Bug::LeaseIgnoresProposal,
     Bug::AdmitUnreachable,
@@ -606,14 +607,15 @@ const REGRESSIONS: [(u64, Mode); 14] = [
     (92_807, Mode::Paxos),
     // After a snapshot from a voter, the winner fetched entries from two voters in turn, forever.
     (50_246, Mode::Paxos),
-    // A replica won a newer epoch with an entry of an older one, and the loss certificate never became complete.
+    // A replica won a newer epoch while it held an entry of an older epoch, and the loss certificate never became
+    // complete.
     (11_259, Mode::Async),
     (20_851, Mode::Async),
     (28_057, Mode::Async),
     (37_535, Mode::Async),
     // A learner with a small send window counted as slow.
     (3_108, Mode::Sync),
-    // A replaced primary acknowledged an entry late, which the newer epoch had kept (a bug of the simulation).
+    // A deposed primary belatedly acknowledged an entry that the newer epoch had kept (a bug of the simulation).
     (49_672, Mode::Sync),
     (94_561, Mode::Sync),
 ];

@@ -63,7 +63,7 @@ fn link(a: NodeId, b: NodeId) -> [(NodeId, NodeId); 2] {
     [(a, b), (b, a)]
 }
 
-/// A world whose disks and network take time. A disk does one sync at a time, for all writes that wait for it.
+/// A world with disk and network latency. A disk runs one fsync at a time, which covers all pending writes.
 #[derive(Clone)]
 struct SlowWorld {
     world: World,
@@ -152,11 +152,11 @@ fn groups_elect_a_primary_although_messages_and_syncs_are_slow() {
     }
 }
 
-/// `n2` wins an election with the vote of `n3`. It lacks entries that `n3` has already compacted.
+/// `n2` wins an election with the vote of `n3`, but lacks entries that `n3` has already compacted.
 #[test]
 fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     let mut world = group_with(Mode::Paxos, 3, |options| options.retain_bytes = 400);
-    // Only n1 has the entries from index 4 on. The first is so large that the log will be compacted exactly up to it.
+    // Only n1 has the entries from index 4 on. Entry 4 is so large that compaction stops exactly at that entry.
     world.partitioned.extend([(N1, N2), (N1, N3)]);
     world.propose(N1, &["x".repeat(700).as_str(), "b", "c"]);
     world.settle();
@@ -191,7 +191,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     assert_eq!(compacted, Some(4));
     slow.crash(N1);
     slow.pass(3_000);
-    // Which of them campaigns first depends on the moment at which the link works again.
+    // The first replica to campaign depends on when the link is repaired, so try several delays.
     for wait in 0..10 {
         let mut slow = slow.clone();
         slow.pass(wait * 20);
@@ -248,7 +248,8 @@ fn a_group_starts_again_after_most_disks_have_reverted() {
 fn an_uncommitted_change_of_the_voters_is_not_reported() {
     for mode in [Mode::Raft, Mode::Paxos] {
         let mut world = group(mode, 3);
-        // n1 reaches only the metadata store. It removes n3, which n2 and n3 never learn. Then it loses its disk.
+        // n1 reaches only the metadata store. It removes n3, but n2 and n3 never learn of the removal. Then n1 loses
+        // its disk.
         world.partitioned.extend([(N1, N2), (N1, N3)]);
         place(&mut world, &[N1, N2]);
         world.pass(1_000);
@@ -312,7 +313,8 @@ fn a_slow_voter_does_not_fill_the_log_of_the_primary() {
     assert_sound(&slow.world);
 }
 
-/// The first snapshot takes so long that the primary has compacted the entries after it.
+/// The first snapshot transfer takes so long that the primary has meanwhile compacted the entries that follow the
+/// snapshot.
 #[test]
 fn a_returning_voter_catches_up_under_load() {
     let limits = |options: &mut Options| (options.retain_bytes, options.in_flight_bytes) = (200, 2_000);
@@ -337,7 +339,7 @@ fn a_returning_voter_catches_up_under_load() {
 fn the_primary_stops_reading_the_record_after_an_outage_of_the_metadata_store() {
     let mut world = group(Mode::Raft, 3);
     place(&mut world, &[N1, N2]);
-    // Returns how many answers of the metadata store n1 would have received.
+    // Drops the metadata store's responses to n1 for `ticks` ticks. Returns the number of dropped responses.
     let mut lose_answers = |ticks: u64| {
         let lost = (0..ticks).map(|_| {
             world.time += 25;

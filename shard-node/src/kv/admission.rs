@@ -1,4 +1,4 @@
-//! Checks requests before the core is involved. A request that fails a check was not applied.
+//! Validates requests before they reach the replication core. A request that fails a check was not applied.
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
@@ -17,7 +17,8 @@ use fulcrum_types::{
 use std::collections::HashSet;
 
 impl KeyValueService {
-    /// Checks and starts a request. [`NodeContext::admit`] has made the checks that do not depend on the group.
+    /// Validates and starts a request. [`NodeContext::admit`] has already run the checks that do not depend on the
+    /// group.
     pub(crate) fn request(
         &mut self,
         node: &mut NodeContext,
@@ -26,7 +27,8 @@ impl KeyValueService {
         request: GroupRequest,
     ) -> Result<(), ReplicaFault> {
         let deadline = now.mono + request.deadline;
-        // A router with the same old map would reject the receipt of an `async` write. It retries after this error.
+        // If this node's cluster map lacks the group's change to `async`, a router with the same map would reject the
+        // write's receipt. `WrongGroup` makes the router retry instead.
         if self.keyspace.id != request.keyspace || self.map_promises_too_much() {
             let map_version = node.map_version();
             node.reply(id, Err(RequestError::WrongGroup { map_version }));
@@ -92,7 +94,7 @@ impl KeyValueService {
         self.admitted_read(node, now, id, read)
     }
 
-    /// Starts a read. Registers its deadline only if it has to wait, because most reads are evaluated at once.
+    /// Starts a read. Registers the deadline only if the read has to wait. Most reads are evaluated immediately.
     pub(super) fn admitted_read(
         &mut self,
         node: &mut NodeContext,
@@ -149,9 +151,9 @@ impl KeyValueService {
             .try_for_each(|request| self.check_seen_of_coalesced(node, request.seen))
     }
 
-    /// [`KeyValueService::check_seen`] for one of several coalesced requests. Its session may have seen an epoch that
-    /// this primary does not know. The router must then split the request instead of sending all of it to another
-    /// replica.
+    /// [`KeyValueService::check_seen`] for one part of a coalesced request. That part's session may have seen an epoch
+    /// that this primary does not know. The router must then split the coalesced request instead of redirecting all of
+    /// it to another replica.
     fn check_seen_of_coalesced(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         match (self.check_seen(node, seen), seen) {
             (Err(RequestError::NotPrimary { .. }), Some(seen)) if self.log.is_primary() => {
@@ -187,7 +189,7 @@ impl KeyValueService {
     }
 }
 
-/// Limits the rows and bytes of a scan. 0 stands for the default.
+/// Clamps the row and byte limits of a scan. A limit of 0 selects the default.
 fn scan_bounds(limit: u32, max_bytes: u32) -> (u32, u32) {
     let limit = if limit == 0 {
         DEFAULT_SCAN_ROWS

@@ -1,4 +1,4 @@
-//! Applies committed entries and passes their outcomes on.
+//! Applies committed entries and delivers their outcomes to the waiting requests.
 
 use super::KeyValueService;
 use super::planted::delete_retry_table;
@@ -45,7 +45,7 @@ fn limits(keyspace: &Keyspace) -> Limits {
 
 impl KeyValueService {
     /// Applies all committed entries. The state changes need not be durable, because a restart replays the log. The
-    /// index that was applied goes to disk with the next batch.
+    /// applied index goes to disk with the next batch.
     pub(super) fn apply(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         let applied = self.apply_committed(node, now);
         self.machine.stage_applied(&mut node.io.store);
@@ -76,7 +76,8 @@ impl KeyValueService {
         Ok(entries)
     }
 
-    /// Handles what an entry did to transactions. Only the primary reports it, so that each event counts once.
+    /// Handles the transaction events of an applied entry. Only the primary reports them, so that each event counts
+    /// once.
     fn on_transaction_events(&mut self, node: &mut NodeContext, now: Now) {
         let group = self.id;
         let is_primary = self.log.is_primary();
@@ -118,8 +119,8 @@ impl KeyValueService {
         }
     }
 
-    /// Opens the state that replaced the current one. `snapshot` is the last entry in the installed snapshot. If it is
-    /// none, the new state is empty.
+    /// Reopens the state machine after the state was replaced. `snapshot` is the position of the last entry in the
+    /// installed snapshot, or `None` if the new state is empty.
     pub(super) fn state_replaced(
         &mut self,
         node: &mut NodeContext,

@@ -7,7 +7,7 @@ use crate::node::NodeContext;
 use fulcrum_types::{Answered, Now, Operation, Participant, RequestError, TransactionId, TransactionOperation};
 use std::time::Duration;
 
-/// How long another group has to answer.
+/// Timeout of a call to another group.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Why another group is called.
@@ -22,7 +22,7 @@ pub(super) enum CallPurpose {
 }
 
 impl KeyValueService {
-    /// Calls another group. [`KeyValueService::answered`] receives the result, at the deadline at the latest.
+    /// Calls another group. [`KeyValueService::answered`] receives the result no later than the deadline.
     pub(super) fn call_group(
         &mut self,
         node: &mut NodeContext,

@@ -1,18 +1,19 @@
 //! Consistent cuts at one replica: the snapshots that backups read.
 //!
-//! **Guarantees.** A pinned snapshot contains all entries through the one that paused the group, and no later ones. It
-//! lasts for [`SNAPSHOT_LEASE`] after the pause, or after the last entry that asks to keep it. Snapshots must expire,
-//! because they keep the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots,
-//! and a primary with that many rejects the next pause. Each replica lets its snapshots expire by its own clock.
-//! Another replica can thus still be at the limit when the pause arrives. It then does not pin the new state, and
-//! readers ask other replicas. A new cut never evicts an older one.
+//! **Guarantees.** A pinned snapshot contains all entries up to and including the pause, and no later ones. It lasts
+//! for [`SNAPSHOT_LEASE`] after the pause or after the last `Keep` entry. Snapshots must expire, because they prevent
+//! the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a primary at
+//! that limit rejects the next pause. Each replica expires its snapshots by its own clock, so another replica can still
+//! be at the limit when the pause arrives. That replica does not pin the new state, and readers use other replicas. A
+//! new cut never evicts an older one.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release the same snapshots.
-//! `state_machine/cut.rs` says what they mean for the group. Reads name the cut's id and the position of the pause, and
-//! any replica with that state can answer. A replica that has not applied the pause yet, or was restarted since,
-//! answers that the cut is gone.
+//! `state_machine/cut.rs` describes their effect on the group. A read carries the cut's id and the position of the
+//! pause, and any replica with that snapshot can answer. A replica that has not applied the pause yet, or has restarted
+//! since the pause, answers that the cut is gone.
 //!
-//! **Out of scope.** The reader combines pages and verdicts (`fulcrum_two_phase::cut`).
+//! **Out of scope.** Combining pages and transaction decisions is the job of the backup reader
+//! (`fulcrum_two_phase::cut`).
 
 use super::KeyValueService;
 use super::transactions::{Arrival, check_ids};
@@ -27,16 +28,16 @@ use fulcrum_types::{
 };
 use std::time::Duration;
 
-/// How long a state stays pinned unless a log entry asks to keep it.
+/// How long a snapshot stays pinned unless a `Keep` entry renews it.
 pub(crate) const SNAPSHOT_LEASE: Duration = Duration::from_secs(60);
-/// How many snapshots one replica pins.
+/// Maximum number of snapshots that one replica pins.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
-/// The longest pause of a group. Transactions wait for its end.
+/// Maximum duration of a group's pause. Transactions wait until the pause ends.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The largest page that a backup can read, in bytes.
 const PAGE_BYTES_MAX: u32 = 1024 * 1024;
 
-/// The pinned states of a replica.
+/// The pinned snapshots of a replica.
 #[derive(Default)]
 pub(super) struct Cuts {
     snapshots: Vec<PinnedSnapshot>,
@@ -61,7 +62,7 @@ impl Cuts {
         }
     }
 
-    /// Whether the replica cannot pin a snapshot for this cut.
+    /// Whether the snapshot limit is reached and none of the pinned snapshots belongs to cut `id`.
     fn are_full_without(&self, id: CutId) -> bool {
         self.snapshots.len() >= SNAPSHOTS_MAX && self.snapshots.iter().all(|snapshot| snapshot.id != id)
     }
@@ -115,8 +116,8 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Proposes a step. It is accepted below `min_in_sync`, too, so that a backup of the remaining replicas is
-    /// possible.
+    /// Proposes a step of a cut. The step is accepted even with fewer than `min_in_sync` replicas in sync, so that the
+    /// remaining replicas can still be backed up.
     fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) {
         // The groups of a dropped keyspace are paused forever, so that they take no new transactions.
         let closes = self.keyspace.dropping && matches!(step, CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER);
@@ -125,7 +126,7 @@ impl KeyValueService {
             && !closes
         {
             let reason = format!(
-                "the pause of a group for a backup must be above 0 s and at most {} s",
+                "the pause for a backup must be longer than 0 s and at most {} s",
                 PAUSE_MAX.as_secs()
             );
             return node.reply(arrival.id, Err(RequestError::Invalid { reason }));

@@ -3,12 +3,12 @@
 //! **Guarantees.** Expired values and old tombstones are removed soon after they are due, on every replica. Watches see
 //! the removals.
 //!
-//! **Protocol.** Only log entries carry replicated time, because all replicas must judge by the same time. If something
-//! is due and no write is queued, the primary asks its core to order a no-op (`Input::ExpiryTick`). The core does so if
-//! replicated time has reached that moment, nothing else is in flight, and a write could be ordered now. The primary
-//! checks every [`CHECK_EVERY`], so a refused request is not repeated more often. An entry removes a bounded number of
-//! values. If it leaves some behind, the next no-op follows at once. At most [`GROUPS_PER_TICK`] groups are checked in
-//! one tick, so that many expiries at one moment cannot delay lease renewals.
+//! **Protocol.** Only log entries carry replicated time, because all replicas must expire values by the same time. If
+//! an expiry is due and no write is queued, the primary asks its core to append a no-op (`Input::ExpiryTick`). The core
+//! does so if replicated time has reached the due time, nothing else is in flight, and it could accept a write now. The
+//! primary checks every [`CHECK_EVERY`], which limits how often it repeats a refused request. An entry removes a
+//! bounded number of values. If expired values remain, the next no-op follows immediately. One tick checks at most
+//! [`GROUPS_PER_TICK`] groups, so that many simultaneous expiries cannot delay lease renewals.
 //!
 //! **Out of scope.** Expired outcomes and transaction records alone do not cause a no-op. They are not visible to
 //! clients, and the next entry removes them.
@@ -20,28 +20,28 @@ use crate::node::NodeContext;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
 use std::time::Duration;
 
-/// Time between two checks, unless an entry has left expired values behind.
+/// Time between two checks. The primary checks sooner if expired values remain after the last applied entry.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// How many groups of a node are checked in one tick.
 const GROUPS_PER_TICK: usize = 16;
 
-/// Whether a group is checked in this tick, on a node that hosts this many groups.
+/// Whether `tick` checks `group`, on a node that hosts `groups` groups.
 pub(super) fn has_turn(tick: u64, group: GroupId, groups: usize) -> bool {
     let turns = groups.div_ceil(GROUPS_PER_TICK).max(1) as u64;
     tick.wrapping_add(group.0).is_multiple_of(turns)
 }
 
-/// When a primary checks again whether something is due.
+/// Schedules the primary's next check for due expiries.
 #[derive(Default)]
 pub(super) struct ExpiryTicker {
     next_check: Mono,
-    /// The last entry that was applied at the last check.
+    /// The applied index at the last check.
     checked_at: Index,
 }
 
 impl KeyValueService {
-    /// Lets the core advance replicated time, if something is due and no write is queued.
+    /// Asks the core to advance replicated time, if an expiry is due and no write is queued.
     pub(super) fn tick_expiry(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         if !self.log.is_primary() {
             return Ok(());
@@ -63,7 +63,7 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Whether the entries applied since the last check left expired records behind.
+    /// Whether entries were applied since the last check, and expired records still remain.
     fn left_some_behind(&self, due: ReplicatedTime) -> bool {
         let applied = self.machine.applied();
         applied.position.index > self.expiry.checked_at && due <= applied.time

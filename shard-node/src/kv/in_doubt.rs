@@ -1,10 +1,10 @@
-//! Transactions that are prepared here and not decided as far as this replica knows. The primary finds the decision if
-//! the coordinator does not report it.
+//! In-doubt transactions: this replica has prepared them and does not know the decision. If the coordinator does not
+//! report the decision, the primary gets it from the home group.
 //!
-//! **Guarantees.** A dead coordinator leaves no transaction in doubt. Without heartbeats the primary acts after
-//! `in_doubt_timeout`, and with heartbeats after `in_doubt_max`. It asks the home group to record an abort and repeats
-//! that until it gets an answer. The primary then applies the decision that the home group has recorded: this abort, or
-//! an earlier decision. A new primary starts both timeouts again.
+//! **Guarantees.** A dead coordinator leaves no transaction in doubt. The primary acts after `in_doubt_timeout` without
+//! a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It asks the home group to record an abort, and
+//! retries until the home group answers. The primary then applies the decision that the home group has recorded: this
+//! abort, or an earlier decision. A new primary restarts both timeouts.
 //!
 //! **Protocol.** Each transaction has one scheduled check. A heartbeat only records its time, so it costs little. If
 //! the check finds a new heartbeat, it schedules the next check.
@@ -20,8 +20,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How many calls to one home group may be in flight. A silent home group does not delay transactions with other home
-/// groups.
+/// Maximum number of calls in flight to one home group. The limit is per group, so an unresponsive home group does not
+/// delay transactions with other home groups.
 const CALLS_PER_HOME: usize = 256;
 /// Pause before a failed attempt is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -35,14 +35,14 @@ struct Doubt {
     was_asked: bool,
 }
 
-/// What happens to a transaction in doubt next.
+/// The next step for an in-doubt transaction.
 #[derive(Clone, Copy)]
 enum Next {
-    /// The primary checks it at this moment.
+    /// The primary checks the transaction at this time.
     Check(Mono),
     /// A call to its home group is in flight.
     Asked(GroupId),
-    /// It waits until another call to its home group has ended.
+    /// The transaction is queued, because its home group is at the limit of calls in flight.
     Queued(GroupId),
 }
 
@@ -70,7 +70,7 @@ impl InDoubt {
         );
     }
 
-    /// Returns whether this primary had asked for the decision.
+    /// Removes the transaction. Returns whether this primary had asked for the decision.
     fn remove(&mut self, id: TransactionId) -> bool {
         let Some(doubt) = self.doubts.remove(&id) else {
             return false;
@@ -103,7 +103,7 @@ impl InDoubt {
         }
     }
 
-    /// Makes queued transactions due, the oldest first, if another call to their home group is allowed.
+    /// Schedules queued transactions for an immediate check, oldest first, up to the call limit of their home group.
     fn dequeue(&mut self) {
         let (mut free, asked) = (Vec::new(), &self.asked);
         for (home, queued) in &self.queued {
@@ -173,7 +173,7 @@ impl InDoubt {
         self.queued.entry(home).or_default().insert(id);
     }
 
-    /// Whether no further call to a home group may be sent.
+    /// Whether `home` is at the limit of calls in flight.
     fn is_busy(&self, home: GroupId) -> bool {
         self.asked.get(&home).is_some_and(|asked| *asked >= CALLS_PER_HOME)
     }
@@ -210,7 +210,7 @@ impl KeyValueService {
         self.transactions.in_doubt.remove(id)
     }
 
-    /// Starts to track all prepared transactions in the state, at a new primary.
+    /// Starts to track all prepared transactions. Called when this replica becomes primary.
     pub(super) fn track_doubts(&mut self, node: &NodeContext, now: Mono) {
         self.transactions.in_doubt.clear();
         let ids: Vec<TransactionId> = self.machine.prepared().map(|(id, _)| id).collect();
@@ -312,8 +312,8 @@ impl KeyValueService {
     }
 }
 
-/// Converts the home group's decision into the verdict for a participant. The participant must have asked the home
-/// group that its own prepare names.
+/// Converts the home group's decision into the verdict for a participant. The decision must come from the home group
+/// named in that participant's prepare.
 pub(crate) fn verdict_of(decision: &Decision) -> Verdict {
     match decision {
         Decision::Committed { fingerprint, .. } => Verdict::Commit(*fingerprint),

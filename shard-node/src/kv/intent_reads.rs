@@ -1,25 +1,25 @@
-//! Reads that find intents (rule 12).
+//! Reads that encounter intents (rule 12).
 //!
 //! An intent is a write of a prepared transaction. Only the transaction's home group knows whether the write takes
 //! effect.
 //!
-//! **Guarantees.** If a read's level covers acknowledged writes, the read sees every acknowledged commit, even one that
-//! is not resolved here. A read does not wait for undecided transactions: if the home group answers "undecided" after
-//! the read began, the commit comes after the read. A read never guesses. Without an answer of the home group it fails
-//! as locked at its deadline.
+//! **Guarantees.** If a read's level requires it to see acknowledged writes, the read sees every acknowledged commit,
+//! even one that is not resolved here. A read does not wait for undecided transactions: if the home group answers
+//! "undecided" after the read began, any commit is ordered after the read. If the home group does not answer, the read
+//! fails with `Locked` at its deadline.
 //!
-//! **Protocol.** The read is evaluated on the current values, and the intents on its keys are noted. The lease is
-//! checked for that moment. If an intent matters at the read's level, the read waits while the home group is asked. One
-//! call serves all reads that began to wait before it was sent. An older call cannot serve a later read, because the
-//! commit may have happened in between. After the last answer, committed intents replace the old values. A decision
-//! that this primary knows already needs no call.
+//! **Protocol.** The replica evaluates the read on the current values, notes the intents on its keys, and checks that
+//! the lease was valid during the evaluation. If an intent can affect the result at the read's level, the read waits
+//! while the replica asks the home group. One call serves all reads that began to wait before the call was sent. An
+//! older call cannot serve a later read, because the commit may have happened in between. After the last answer,
+//! committed intents replace the old values. No call is needed if this primary already knows the decision.
 //!
-//! **Watches.** The rows at the beginning of a watch ([`Query::Current`]) must be the state after one log entry.
-//! Intents do not replace them. Instead, the read waits until the committed transactions are resolved here, and is
-//! evaluated again.
+//! **Watches.** The initial rows of a watch ([`Query::Current`]) must show the state at a single log index, so intents
+//! must not replace them. Instead, the read waits until the committed transactions are resolved here, and is evaluated
+//! again.
 //!
-//! **Coalesced reads** do not wait. They fail as locked at once, so that one intent does not delay all keys. The router
-//! sends each get again separately.
+//! **Coalesced reads** do not wait. They fail immediately with `Locked`, so that one intent does not delay all keys.
+//! The router retries each get separately.
 
 use super::KeyValueService;
 use super::calls::CallPurpose;
@@ -38,19 +38,19 @@ use fulcrum_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many intents one scan considers. The scan ends at the last of them.
+/// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
 const INTENTS_PER_SCAN: usize = 1_024;
 
 /// Which part of an answer an intent changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Spot {
-    /// The value of the key with this number in the request.
+    /// The value of the key at this index in the request.
     Key(usize),
     /// The row of this key.
     Row(Bytes),
 }
 
-/// The intents that matter to a read.
+/// The intents that can affect the result of a read.
 #[derive(Debug, Default)]
 pub(super) struct FoundIntents(Vec<(Spot, Intent)>);
 
@@ -62,8 +62,8 @@ impl FoundIntents {
 }
 
 impl KeyValueService {
-    /// Finds the intents that matter to a read that was just evaluated. If a scan finds too many, its answer is
-    /// shortened.
+    /// Finds the intents that can affect a read that was just evaluated. Truncates the answer of a scan that finds too
+    /// many intents.
     pub(super) fn find_intents(
         &self,
         node: &NodeContext,
@@ -209,7 +209,8 @@ impl KeyValueService {
             .remove(&call)
             .unwrap_or_default();
         let state = match result {
-            // A group that is only prepared is not the home group and does not know the decision.
+            // `Promised` means that the group has only prepared the transaction. That group is not the home group and
+            // does not know the decision.
             Ok(Answered {
                 answer: Answer::Transaction(TransactionAnswer::State(state)),
                 ..
@@ -238,9 +239,9 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Schedules the retry of a lookup. If the home group was removed, the read starts again instead: the primary
-    /// resolves the transaction without the home group. This replica must not conclude anything, because it can lag
-    /// behind the primary.
+    /// Schedules the retry of a lookup. If the home group was removed, restarts the read instead, because the primary
+    /// resolves such a transaction on its own. This replica must not infer the decision, because it can lag behind the
+    /// primary.
     fn retry_lookup(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) {
         let pending_reads = &mut self.transactions.pending_reads;
         let Some(read) = pending_reads.reads.get(&id) else {
@@ -256,7 +257,7 @@ impl KeyValueService {
         }
     }
 
-    /// Passes a decision to a read that waits for it. Without a verdict, the transaction was undecided. After the last
+    /// Passes a decision to a waiting read. `verdict` is `None` if the transaction was undecided. After the last
     /// decision, the read can be answered.
     fn decided(&mut self, id: RequestId, transaction: TransactionId, verdict: Option<Verdict>) {
         let pending_reads = &mut self.transactions.pending_reads;
@@ -329,7 +330,7 @@ impl KeyValueService {
         Some(evaluated)
     }
 
-    /// Lets a read wait until these transactions are resolved here. Then it is evaluated again.
+    /// Parks a read until the `committed` transactions are resolved here. The read is then evaluated again.
     fn wait_until_resolved(&mut self, id: RequestId, read: Read, mut committed: BTreeSet<TransactionId>) {
         committed.retain(|transaction| self.machine.promise_to(*transaction).is_some());
         if committed.is_empty() {

@@ -1,5 +1,5 @@
-//! The requests that wait for locks at a primary, and the order in which they are proposed again. `lock_waits` has the
-//! rules.
+//! The primary's queue of requests that wait for locks. It decides the order in which they are proposed again. See
+//! `lock_waits` for the rules.
 
 use crate::event::RequestId;
 use crate::kv::state_machine::{Command, LockKeys};
@@ -7,10 +7,10 @@ use bytes::Bytes;
 use fulcrum_types::{Mono, PrepareRequest, Priority, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The age of a transaction. Smaller is older.
+/// Orders transactions by age. A smaller rank means an older transaction.
 pub(super) type Rank = (Priority, TransactionId);
 
-/// Returns the keys of a request that holds no locks while it waits.
+/// Returns the keys that a plain write or one-group transaction needs. These requests hold no locks while they wait.
 pub(super) fn keys_of_writer(command: Command) -> LockKeys {
     match command {
         Command::Transact { request, .. } => LockKeys::of(&request.part),
@@ -21,7 +21,7 @@ pub(super) fn keys_of_writer(command: Command) -> LockKeys {
     }
 }
 
-/// What a waiting prepare wants to lock.
+/// The rank of a waiting prepare and the keys that it needs to lock.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     rank: Rank,
@@ -58,7 +58,7 @@ pub(super) struct LockWaiter {
     pub(super) until: Mono,
     /// The transaction that the request waits for.
     pub(super) by: TransactionId,
-    /// The claim of a prepare. Other requests hold no locks while they wait.
+    /// `Some` for a prepare. `None` for other requests, which hold no locks while they wait.
     pub(super) claim: Option<Claim>,
     /// The keys on which this request has precedence over new prepares.
     pub(super) precedence: LockKeys,
@@ -72,7 +72,7 @@ pub(super) struct LockQueue {
     deadlines: BTreeSet<(Mono, RequestId)>,
     /// Keys that waiting prepares want to lock exclusively.
     claimed: BTreeMap<Bytes, BTreeSet<Rank>>,
-    /// Keys for which new prepares give way to a request without locks.
+    /// Keys on which a waiting plain write or one-group transaction has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
     /// Prepares that were proposed again and are not applied yet.
     woken: BTreeMap<TransactionId, RequestId>,
@@ -109,7 +109,7 @@ impl LockQueue {
         (rival < claim.rank).then_some(rival.1)
     }
 
-    /// Adds a request without locks. New prepares for these keys give way to it from now on.
+    /// Queues a plain write or one-group transaction. From now on, it has precedence over new prepares on `keys`.
     pub(super) fn insert_with_precedence(
         &mut self,
         id: RequestId,
@@ -180,7 +180,8 @@ impl LockQueue {
         self.take(id).map(|waiter| (id, waiter))
     }
 
-    /// Removes the requests to propose again after a transaction has released its locks, or was not granted them.
+    /// Removes and returns the waiters to propose again after `holder` has released its locks or failed to acquire
+    /// them.
     pub(super) fn wake(&mut self, holder: TransactionId) -> Vec<(RequestId, LockWaiter)> {
         let Some(ids) = self.by_holder.get(&holder).cloned() else {
             return Vec::new();
@@ -212,7 +213,7 @@ impl LockQueue {
         woken
     }
 
-    /// Whether prepares that were proposed again are not applied yet.
+    /// Whether any prepare that was proposed again is not applied yet.
     pub(super) fn has_woken(&self) -> bool {
         !self.woken.is_empty()
     }
@@ -222,8 +223,8 @@ impl LockQueue {
         self.woken.remove(&transaction).is_some()
     }
 
-    /// Records that a request will not be ordered. Returns its transaction if this queue had proposed it again as a
-    /// prepare.
+    /// Records that a request will not enter the log. Returns its transaction if the request is a prepare that this
+    /// queue had woken.
     pub(super) fn woken_lost(&mut self, id: RequestId) -> Option<TransactionId> {
         let (transaction, _) = self.woken.iter().find(|(_, request)| **request == id)?;
         let transaction = *transaction;

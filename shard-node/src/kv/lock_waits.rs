@@ -1,23 +1,23 @@
 //! Requests that wait for locks, in the memory of the primary (rule 16).
 //!
-//! **Guarantees.** No wake-up is lost, and no request waits forever. A request is proposed again when the transaction
-//! that it waits for releases its locks. After `lock_wait` it fails as locked, and its sender sends it again. "Blocked"
-//! is not an outcome and is not recorded. When the role changes, all waiting requests fail with NOT_PRIMARY, because
-//! they were not ordered.
+//! **Guarantees.** No wake-up is lost, and no request waits forever. A request is proposed again when the blocking
+//! transaction releases its locks. After `lock_wait`, the request fails with `Locked`, and the sender retries it.
+//! "Blocked" is not an outcome and is not recorded. When the role changes, all waiting requests fail with
+//! `NOT_PRIMARY`, because they were not ordered.
 //!
 //! **Protocol.** The state machine detects a conflict when it applies a command. The request then waits for the
-//! transaction that holds the lock. When the holder releases its locks, its waiters are proposed again in one batch:
-//! first those without locks, in order of arrival, then prepares, the youngest first. If several prepares want the same
-//! key, only the first is proposed. The others wait for the first prepare, which is about to hold the lock. If that
-//! prepare does not get the lock, the others are proposed in turn. Each holder is thus older than the previous one, so
-//! the oldest prepare gets the lock after finitely many others.
+//! transaction that holds the lock. When the holder releases its locks, the primary proposes its waiters again in one
+//! batch. Plain writes and one-group transactions come first, in order of arrival. Prepares follow, youngest first. If
+//! several prepares want the same key, only the first is proposed, and the rest wait for it. If that prepare does not
+//! get the lock, the rest are proposed in turn. Each holder is thus older than the previous one, so the oldest prepare
+//! eventually gets the lock.
 //!
 //! **Fairness.** Readers that hold shared locks one after the other could block a writer forever. A new prepare
 //! therefore aborts its transaction to give way:
 //! - to an older prepare that waits for an exclusive lock on a key that the new one would lock as shared,
-//! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`], if one of the transactions
-//!   that block it is older than the new prepare. Wait-die would abort the new prepare, too, if it wanted the key
-//!   exclusively.
+//! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`] and is blocked by a transaction
+//!   older than the new prepare. Wait-die would also abort the new prepare if that prepare wanted an exclusive lock on
+//!   the key.
 //!
 //! No request waits for a waiting writer, so these rules cause no deadlock.
 
@@ -30,7 +30,7 @@ use bytes::Bytes;
 use fulcrum_types::{Mono, Now, RequestError, TransactionAnswer, TransactionId, Vote};
 use std::time::Duration;
 
-/// How long a request without locks waits before new prepares give way to it.
+/// How long a plain write or one-group transaction waits before it gets precedence over new prepares.
 const PRECEDENCE_AFTER: Duration = Duration::from_millis(20);
 
 impl KeyValueService {
@@ -72,8 +72,8 @@ impl KeyValueService {
         }
     }
 
-    /// Lets a request without locks wait for the oldest transaction that blocks it. Returns the request if its keys are
-    /// free.
+    /// Queues a plain write or one-group transaction behind the oldest transaction that blocks it. Returns the waiter
+    /// instead if its keys are not locked.
     fn wait_without_locks(&mut self, now: Now, id: RequestId, mut waiter: LockWaiter) -> Option<LockWaiter> {
         let Ok(command) = Command::decode(waiter.command.clone()) else {
             return Some(waiter);
@@ -97,7 +97,7 @@ impl KeyValueService {
         for (id, waiter) in self.transactions.lock_queue.wake(holder) {
             let waiter = match waiter.claim {
                 Some(_) => Some(waiter),
-                // Other transactions may have locked its keys in the meantime.
+                // Other transactions may have locked the request's keys in the meantime.
                 None => self.wait_without_locks(now, id, waiter),
             };
             let Some(waiter) = waiter else { continue };
@@ -110,8 +110,8 @@ impl KeyValueService {
         }
     }
 
-    /// Handles an applied command. If it is a prepare that did not get its locks, proposes the requests that wait for
-    /// it.
+    /// Handles an applied command. If the command is a prepare that did not get its locks, proposes the requests that
+    /// wait for this prepare.
     pub(super) fn command_applied(
         &mut self,
         node: &mut NodeContext,
@@ -135,14 +135,14 @@ impl KeyValueService {
         }
     }
 
-    /// Handles a request that will not be ordered: proposes the other requests that were waiting for it.
+    /// Handles a request that will not enter the log. Proposes the requests that were waiting for that request.
     pub(super) fn will_not_be_ordered(&mut self, node: &mut NodeContext, now: Now, id: RequestId) {
         if let Some(transaction) = self.transactions.lock_queue.woken_lost(id) {
             self.wake(node, now, transaction);
         }
     }
 
-    /// Answers the requests that have waited too long for a lock. They were not ordered, so their senders repeat them.
+    /// Fails the requests whose lock wait has timed out. They were not ordered, so their senders retry them.
     pub(super) fn end_overdue_waits(&mut self, node: &mut NodeContext, now: Now) {
         while let Some((id, waiter)) = self.transactions.lock_queue.take_overdue(now.mono) {
             node.observe(Observation::LockWaited {

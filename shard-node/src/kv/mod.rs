@@ -72,7 +72,7 @@ pub(crate) struct KeyValueService {
     reads: Reads,
     watches: Watches,
     expiry: ExpiryTicker,
-    /// States that backups read.
+    /// Pinned snapshots that backups read.
     cuts: Cuts,
     transactions: TransactionTasks,
 }
@@ -91,12 +91,12 @@ pub(crate) struct Tick {
 /// How far a request had progressed when the service removed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Forgotten {
-    /// It was not ordered.
+    /// The request did not enter the log.
     #[default]
     NotOrdered,
-    /// It was not ordered, because it waited for a transaction.
+    /// The request did not enter the log, because it was waiting for a transaction.
     Locked { by: TransactionId },
-    /// It was ordered and may be applied.
+    /// The request entered the log and may be applied.
     Ordered,
 }
 
@@ -116,8 +116,8 @@ impl KeyValueService {
         }
     }
 
-    /// Steps the core for the first time after the replica was opened. The core records this start on disk. Entries
-    /// that are known to be committed are applied.
+    /// Steps the core for the first time after the replica was opened. The core records the start on disk, and the
+    /// service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.resume_watches(node, now);
         self.control(node, now, Input::Tick { disk_healthy: true })
@@ -152,7 +152,7 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Passes an input to the core that can change the role of this replica.
+    /// Passes `input` to the core. Use it for inputs that can change this replica's role.
     pub(crate) fn control(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         self.log.input(input);
         self.drain(node, now)?;
@@ -160,7 +160,7 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Handles the notice that a storage batch is durable, and all batches before it.
+    /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
         if !self.log.batch_done(&mut node.io, done) {
             return Ok(());
@@ -179,7 +179,8 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Ends an iteration of the event loop. Returns whether the next iteration has work without new events.
+    /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
+    /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
         self.release_reads(node, now)?;
         self.release_writes(node, now);
@@ -232,8 +233,8 @@ impl KeyValueService {
         self.log.report_progress(&mut node.io, now, &before);
     }
 
-    /// Forgets a request, because its client is gone or the caller answers it. Returns how far the request had
-    /// progressed.
+    /// Removes a request without answering it, because the client is gone or the calling function sends the response.
+    /// Returns how far the request had progressed.
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
         let blocked_by = self
             .transactions
@@ -255,7 +256,8 @@ impl KeyValueService {
         }
     }
 
-    /// Answers all requests with an error, because this replica ends. Ordered writes have an unknown outcome.
+    /// Fails all requests with `error`, because this replica is stopping. Writes that are already in the log get an
+    /// unknown outcome instead.
     pub(crate) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
         for id in self.writes.take_unordered() {
             node.reply(id, Err(error.clone()));
@@ -274,8 +276,8 @@ impl KeyValueService {
         self.refuse_waiters(node, error);
     }
 
-    /// The mode that clients can rely on. This is the mode in the cluster map, unless the map is too old to know that the
-    /// group has changed to `async`.
+    /// The mode that clients can rely on: the mode in the cluster map, or `async` if the group has switched to `async`
+    /// and the map is outdated.
     fn mode(&self) -> Mode {
         match self.map_promises_too_much() {
             true => Mode::Async,
@@ -293,7 +295,7 @@ impl KeyValueService {
         self.machine.applied().position
     }
 
-    /// The error of a request that needs the primary, at a replica that is not the primary.
+    /// Returns the error with which a non-primary replica rejects a request that needs the primary.
     fn not_primary(&self, node: &NodeContext) -> RequestError {
         let status = self.log.last_status();
         match status.lost_majority() {
@@ -309,7 +311,8 @@ impl KeyValueService {
         }
     }
 
-    /// The fields that all receipts of this replica share. The caller sets the others.
+    /// Returns a receipt with the fields that are common to all requests on this replica. The caller sets the remaining
+    /// fields.
     fn receipt(&self, node: &NodeContext, position: LogPosition, arrived: Mono, now: Mono) -> Receipt {
         let level = Level::Eventual;
         Receipt {
@@ -332,7 +335,7 @@ impl KeyValueService {
     }
 }
 
-/// Receipts list nodes in ascending order.
+/// Sorts nodes in ascending order, as receipts list them.
 fn in_order(mut nodes: Vec<NodeId>) -> Arc<[NodeId]> {
     nodes.sort_unstable();
     nodes.into()

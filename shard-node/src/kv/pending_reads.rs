@@ -28,7 +28,7 @@ pub(super) struct PendingReads {
 }
 
 impl PendingReads {
-    /// A transaction that a read waits for.
+    /// Returns one of the transactions that read `id` waits for.
     pub(super) fn waits_for(&self, id: RequestId) -> Option<TransactionId> {
         let open = self.reads.get(&id).map(|read| &read.open);
         let open = open.or_else(|| self.resolving.get(&id).map(|(_, open)| open))?;
@@ -54,7 +54,8 @@ impl PendingReads {
         done.map(|(id, (read, _))| (id, read)).collect()
     }
 
-    /// Stops adding reads to the unsent calls, because they are sent now. Later reads need new calls.
+    /// Stops further reads from joining the unsent calls, because these calls are about to be sent. Later reads need
+    /// new calls.
     pub(super) fn close_lookups(&mut self) {
         self.unsent.clear();
     }

@@ -11,7 +11,8 @@ use fulcrum_types::{
 };
 
 impl KeyValueService {
-    /// Changes the command of a request, or keeps it for [`KeyValueService::early_answer`].
+    /// Applies planted bugs to a request's command: alters the command, or saves it for
+    /// [`KeyValueService::early_answer`].
     pub(super) fn plant_in_command(&mut self, id: RequestId, command: &mut Bytes) {
         let bugs = &self.machine.bugs;
         if bugs.has(Bug::SkipRetryTable)
@@ -27,7 +28,7 @@ impl KeyValueService {
         }
     }
 
-    /// The answer of a bug that answers a command as soon as it is ordered.
+    /// Returns the premature answer, if a planted bug answers the command as soon as it is ordered.
     pub(super) fn early_answer(&mut self, id: RequestId, index: Index) -> Option<Answer> {
         let bugs = &self.machine.bugs;
         match self.writes.early.remove(&id)? {

@@ -19,14 +19,14 @@ pub(super) enum ReadKind {
     Transactional(TransactionRead),
 }
 
-/// A read for transactions.
+/// A read that is part of the transaction protocol.
 #[derive(Debug)]
 pub(super) enum TransactionRead {
     /// The state of a transaction.
     LookUp(TransactionId),
     /// Values with their versions.
     Observe { begun_at_ms: u64, keys: Vec<Bytes> },
-    /// Whether earlier reads still hold.
+    /// Checks whether the transaction's earlier reads are still valid.
     Validate { begun_at_ms: u64, reads: Vec<ReadCheck> },
     /// The pending transactions.
     List { limit: u32 },
@@ -46,11 +46,11 @@ pub(super) struct Read {
     pub(super) kind: ReadKind,
     /// All committed transactions that the read must see are resolved here, so it ignores intents.
     pub(super) past_intents: bool,
-    /// Which level is tried: 0 is `level`, the others are `acceptable`.
+    /// Selects the current level: 0 is `level`, and n is `acceptable[n - 1]`.
     choice: usize,
-    /// How often the lease or the bound has expired while the read was evaluated.
+    /// Number of evaluations during which the lease expired or the staleness bound was exceeded.
     pub(super) tries: u32,
-    /// Rounds of messages so far.
+    /// Number of message rounds that the read has needed so far.
     pub(super) rounds: u32,
     pub(super) permit: Option<ReadPermit>,
 }
@@ -72,7 +72,7 @@ impl Read {
         }
     }
 
-    /// The level that is tried.
+    /// The level that the read currently attempts.
     pub(super) fn tried(&self) -> Level {
         match self.choice {
             0 => self.level,
@@ -106,7 +106,7 @@ pub(super) struct EvaluatedRead {
     pub(super) at: LogPosition,
     /// The role of this replica when the read was evaluated. It may have changed since.
     pub(super) role: Role,
-    /// Intents that matter to the answer. Their decisions must be known first.
+    /// Intents that can affect the answer. The read is answered only after their decisions are known.
     pub(super) intents: FoundIntents,
     /// The lease was valid when the read was evaluated. It need not be checked again after the decisions have arrived.
     pub(super) is_checked: bool,
@@ -146,7 +146,7 @@ impl ReadTable {
 /// The reads of a replica that are not answered yet.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Reads that wait for a permit, or for the index in it to be applied.
+    /// Reads that wait for a permit, or for the replica to apply the permit's index.
     pub(super) waiting: ReadTable,
     /// Reads with a permit, by the index that must be applied first.
     pub(super) due: BTreeSet<(Index, RequestId)>,
@@ -175,7 +175,7 @@ impl Reads {
     pub(super) fn take_all(&mut self) -> Vec<RequestId> {
         self.due.clear();
         let mut ids: Vec<RequestId> = self.waiting.take_all().map(|(id, _)| id).collect();
-        // The hash map has no fixed order. Simulations need one.
+        // Sort the ids, because hash map order is random and simulations must be deterministic.
         ids.sort_unstable();
         ids.extend(self.evaluated.drain(..).map(|read| read.id));
         ids

@@ -59,10 +59,10 @@ impl KeyValueService {
         }
     }
 
-    /// Asks the core for a permit. The caller must drain the log.
+    /// Asks the core for a permit. The caller must then call `drain` to process the core's answer.
     pub(super) fn ask_permit(&mut self, id: RequestId, mut read: Read) {
         let wanted = match read.tried() {
-            // Reporting an outcome acknowledges the write. Only a primary with a valid lease may do that, also in
+            // Reporting an outcome acknowledges the write. Only a primary with a valid lease may do that, even in
             // `async`.
             _ if matches!(read.kind, ReadKind::Outcome(_)) => ReadWanted::Linearizable,
             Level::Linearizable => ReadWanted::Linearizable,
@@ -124,7 +124,7 @@ impl KeyValueService {
         match reason {
             ReadError::NotPrimary => self.not_primary(node),
             ReadError::NotReady if self.log.is_primary() => RequestError::NotReady,
-            // A learner without data.
+            // This replica is a learner without data.
             ReadError::NotReady => cannot_serve(None),
             ReadError::Fenced => RequestError::Fenced,
             ReadError::TooStale(bound) => cannot_serve(*bound),
@@ -223,10 +223,10 @@ impl KeyValueService {
         })
     }
 
-    /// Rejects a read if this history contradicts what its session has seen (rule 8). This holds at every level:
-    /// otherwise the session token would move to this history, and the client would never learn that writes were lost.
-    /// A log that is only behind in the same epoch is no contradiction. A replica with a log that ends in an older
-    /// epoch cannot tell, so it cannot serve.
+    /// Rejects a read if this replica's history contradicts what the session has seen (rule 8). The check applies at
+    /// every level. Otherwise the session token would advance to a position in this replica's history, and the client
+    /// would never learn that writes were lost. A log that only lags within the same epoch is not a contradiction. A
+    /// replica whose log ends in an older epoch cannot detect a contradiction, so it cannot serve the read.
     fn contradiction(&self, node: &NodeContext, read: &Read) -> Option<RequestError> {
         let seen = read.seen.filter(|seen| seen.index > Index::ZERO)?;
         let ours = self.log.history().epoch_of(seen.index.min(self.log.history().last()));
@@ -257,7 +257,8 @@ impl KeyValueService {
         Ok(Ok(Answer::Values(values)))
     }
 
-    /// Answers the evaluated reads if their permits are still valid at `now`. The others ask for new permits.
+    /// Answers the evaluated reads whose permits are still valid at `now`. Reads with an expired permit request a new
+    /// one.
     pub(super) fn release_reads(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         if self.reads.evaluated.is_empty() {
             return Ok(());
@@ -267,7 +268,7 @@ impl KeyValueService {
             self.release_read(node, now, read);
         }
         if self.reads.evaluated.is_empty() {
-            // Keeps the allocation.
+            // Reuse the vector's allocation.
             self.reads.evaluated = evaluated;
         }
         self.drain(node, now)
@@ -279,7 +280,7 @@ impl KeyValueService {
         let lapsed = lapsed && !node.io.bugs.has(Bug::SkipLeaseRecheck);
         if !lapsed && let Some(by) = evaluated.intents.first() {
             if matches!(evaluated.read.kind, ReadKind::Query(Query::Get { coalesced: true, .. })) {
-                // The router sends each get again separately, so that only those with an intent wait.
+                // The router retries each get separately, so that only the gets that encounter an intent wait.
                 return node.reply(evaluated.id, Err(RequestError::Locked { by }));
             }
             match self.await_decisions(node, evaluated) {
@@ -350,7 +351,7 @@ fn index_of(outcomes: &[WriteOutcome]) -> Option<Index> {
     versions.max()
 }
 
-/// The staleness that a permit proves at `now`.
+/// The staleness bound that a permit proves at `now`.
 fn staleness(permit: &ReadPermit, now: Mono) -> Option<Duration> {
     let since = now.since(permit.fresh_as_of?);
     Some(since + since * permit.drift_ppm / 1_000_000)

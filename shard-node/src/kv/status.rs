@@ -10,7 +10,7 @@ use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
 use std::sync::Arc;
 
 /// A backup is ready only if it heard from its primary within this many grace periods. With a single period, readiness
-/// would flicker under load.
+/// would flap under load.
 const GRACES: u32 = 2;
 
 impl KeyValueService {
@@ -39,12 +39,13 @@ impl KeyValueService {
         self.log.replicated_time(now)
     }
 
-    /// Whether the replica is ready. It must serve as primary, or be in sync. The error gives the reason.
+    /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives
+    /// the reason.
     pub(crate) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
         let (id, status) = (self.id, self.log.status(now));
         if status.needs_forced_start {
             return Err(format!(
-                "{id}: no replica with the group's data is left; an operator must run `fulcrum failover force`"
+                "{id}: no remaining replica has the group's data; an operator must run `fulcrum failover force`"
             ));
         }
         if status.role == Role::Primary {
@@ -96,17 +97,17 @@ impl KeyValueService {
         self.machine.resize_cache(bytes);
     }
 
-    /// Where an unanswered write or transaction step was ordered.
+    /// The log position of an unanswered write or transaction step.
     pub(crate) fn ordered_at(&self, id: RequestId) -> Option<LogPosition> {
         self.writes.ordered_at(id)
     }
 
-    /// How many polls of watches wait.
+    /// Number of waiting watch polls.
     pub(crate) fn waiting_polls(&self) -> usize {
         self.watches.len()
     }
 
-    /// How many states are pinned for backups.
+    /// Number of snapshots pinned for backups.
     pub(crate) fn pinned_states(&self) -> usize {
         self.cuts.len()
     }

@@ -1,5 +1,5 @@
-//! Reads of transactions: values with their versions, validation, the state of a transaction, and lists of pending
-//! ones.
+//! Reads in the transaction protocol: versioned values, read validation, transaction lookups, and lists of pending
+//! transactions.
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
@@ -146,7 +146,8 @@ impl KeyValueService {
         Ok(Ok(TransactionAnswer::Observations(observations)))
     }
 
-    /// Checks whether earlier reads still hold and no key has an intent. Intents count even if they are decided.
+    /// Checks that earlier reads are still valid and that no key has an intent. An intent counts even if its
+    /// transaction is decided.
     fn validate(
         &mut self,
         node: &NodeContext,
@@ -171,8 +172,8 @@ impl KeyValueService {
         Ok(Ok(TransactionAnswer::Validation(Validation::Valid)))
     }
 
-    /// The intents on the keys that were read. They are checked before versions: a value that was read from an intent
-    /// has a version that the state does not show until the intent is resolved.
+    /// Returns the intents on the keys that were read. Validation checks intents before versions. A value read from an
+    /// intent has a version that the state does not show until the intent is resolved.
     fn intents_seen(&self, node: &NodeContext, reads: &[ReadCheck]) -> Result<BTreeSet<IntentSeen>, ReplicaFault> {
         let mut intents = BTreeSet::new();
         for read in reads.iter().filter(|_| !node.io.bugs.has(Bug::ReadPastIntents)) {

@@ -1,4 +1,5 @@
-//! What a replica does for transactions outside its log. All of it is in memory, and most of it is work of the primary.
+//! A replica's transaction work that is not replicated. Its state is in memory, and most of it runs only on the
+//! primary.
 
 use super::KeyValueService;
 use super::calls::CallPurpose;
@@ -31,7 +32,7 @@ pub(super) struct TransactionTasks {
 }
 
 impl KeyValueService {
-    /// Starts the tasks again in a new role or epoch.
+    /// Restarts the transaction tasks after a change of role or epoch.
     pub(super) fn role_changed(&mut self, node: &mut NodeContext, now: Now) {
         let hint = self.log.hint(&node.io);
         self.drop_transaction_tasks(node, &RequestError::NotPrimary { hint });
@@ -44,7 +45,8 @@ impl KeyValueService {
         }
     }
 
-    /// Ends the tasks of a primary. Requests that wait for locks get the error, because they were not ordered.
+    /// Ends the transaction tasks of a primary. Requests that wait for locks fail with `error`, because they were not
+    /// applied.
     pub(super) fn drop_transaction_tasks(&mut self, node: &mut NodeContext, error: &RequestError) {
         self.refuse_waiters(node, error);
         self.transactions.in_doubt.clear();
@@ -53,7 +55,7 @@ impl KeyValueService {
         self.transactions.known.clear();
     }
 
-    /// Continues the tasks that are due.
+    /// Runs the transaction tasks that are due: lock wait timeouts, lookup retries, in-doubt checks and commit resends.
     pub(super) fn tick_transactions(&mut self, node: &mut NodeContext, now: Now) {
         self.end_overdue_waits(node, now);
         self.retry_lookups(node);

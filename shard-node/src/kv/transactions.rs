@@ -1,7 +1,8 @@
-//! Transaction requests: the checks before they are proposed or read.
+//! Admission checks for transaction requests, made before a command is proposed or a read starts.
 //!
-//! Commands are proposed like writes and answered with the outcome of applying them. First the service checks that the
-//! keyspace supports transactions, that the group owns every key, and the limits.
+//! The service first checks that the keyspace supports transactions, that the group owns every key, and that the
+//! request is within the limits. It then proposes the command like a write, and responds with the outcome of applying
+//! it.
 
 use super::KeyValueService;
 use crate::event::RequestId;
@@ -18,7 +19,7 @@ use fulcrum_types::{
 };
 use std::collections::BTreeSet;
 
-/// A request as it arrived, without its operation.
+/// The id, arrival time and deadline of a request.
 pub(super) struct Arrival {
     pub(super) id: RequestId,
     pub(super) now: Now,
@@ -33,8 +34,9 @@ impl KeyValueService {
         arrival: &Arrival,
         operation: TransactionOperation,
     ) -> Result<(), ReplicaFault> {
-        // After a change to `async`, transactions that have begun can finish, because the core does not lose their steps.
-        // Their reads are not log entries, so they could return values that a failover loses.
+        // After a change to `async`, transactions in progress can finish, because the core does not lose transaction
+        // commands. Transactional reads are rejected: they are not log entries, so they could return values that a
+        // failover loses.
         let reads_values = matches!(
             operation,
             TransactionOperation::Read { .. } | TransactionOperation::Validate { .. }
@@ -190,15 +192,16 @@ impl KeyValueService {
             .filter_map(|resolution| self.machine.promise_to(resolution.id));
         let bytes: u64 = promises.map(|promise| promise.bytes).sum();
         if all.len() > 1 && bytes > MAX_TRANSACTION_BYTES as u64 {
-            // The request is too large for one entry, but each resolution is valid. The resolutions are proposed in
-            // several entries, and the sender finds them resolved when it repeats the request.
+            // The request is too large for one entry, but each resolution is valid. Propose the resolutions in several
+            // entries. When the sender retries, it finds the transactions resolved.
             self.propose_resolutions(node, all.to_vec());
             return Err(RequestError::Overloaded);
         }
         Ok(())
     }
 
-    /// Proposes a command that answers no request. If it is rejected, the task that needed it repeats it later.
+    /// Proposes an internal command that belongs to no request. If the core rejects it, the originating task retries
+    /// later.
     pub(super) fn propose_own(&mut self, node: &mut NodeContext, command: &Command) {
         let id = node.own_proposal();
         self.writes.queue.push(Proposal {

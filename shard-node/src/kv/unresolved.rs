@@ -1,9 +1,9 @@
 //! Commits that some participants may not have resolved. The primary of the home group finishes them if the coordinator
 //! does not.
 //!
-//! A live coordinator reports a commit to all participants within milliseconds. The home group then deletes its record.
-//! After [`RESEND_AFTER`] the primary sends the commit itself, and repeats that until every participant has answered. A
-//! new primary starts with all unresolved commits in its state.
+//! A live coordinator reports a commit to all participants within milliseconds. The home group then marks the commit as
+//! resolved. If that has not happened after [`RESEND_AFTER`], the primary sends the commit itself, and retries until
+//! every participant has answered. A new primary takes over all unresolved commits in the replicated state.
 
 use super::KeyValueService;
 use super::calls::{ANSWER_WITHIN, CallPurpose};
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long the coordinator has to resolve a commit.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
-/// How many commits one tick handles.
+/// Maximum number of commits that one tick resends.
 const AT_ONCE: usize = 256;
 
 struct UnresolvedCommit {
@@ -34,7 +34,7 @@ struct UnresolvedCommit {
 pub(super) struct UnresolvedCommits {
     commits: BTreeMap<TransactionId, UnresolvedCommit>,
     due: BTreeSet<(Mono, TransactionId)>,
-    /// Commits that all participants have resolved. The next proposal deletes their records.
+    /// Commits that all participants have resolved. The next proposal marks their records as resolved.
     finished: BTreeSet<TransactionId>,
 }
 
@@ -47,7 +47,7 @@ impl UnresolvedCommits {
         self.commits.len()
     }
 
-    /// How long this primary has known a commit.
+    /// How long this primary has tracked the commit.
     pub(super) fn age(&self, id: TransactionId, now: Mono) -> Option<Duration> {
         Some(now.since(self.commits.get(&id)?.since))
     }
@@ -65,7 +65,7 @@ impl UnresolvedCommits {
         self.finished.remove(&id);
     }
 
-    /// Returns a commit that is due, and makes it due again at `next`.
+    /// Returns a commit that is due, and reschedules it for `next`.
     fn take_due(&mut self, now: Mono, next: Mono) -> Option<TransactionId> {
         let (at, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         self.due.remove(&(at, id));
@@ -90,7 +90,7 @@ impl KeyValueService {
         self.transactions.unresolved.insert(id, now, remaining);
     }
 
-    /// Starts to track all unresolved commits in the state, at a new primary.
+    /// Starts to track all unresolved commits. Called when this replica becomes primary.
     pub(super) fn track_commits(&mut self, now: Mono) {
         self.transactions.unresolved.clear();
         let ids: Vec<TransactionId> = self.machine.unresolved().map(|(id, _)| id).collect();
@@ -132,8 +132,8 @@ impl KeyValueService {
         }
     }
 
-    /// Handles the result of a call that sent commits to a participant. Without a response, the commits are due again
-    /// later.
+    /// Handles the result of a call that sent commits to a participant. If the call failed, a later tick resends the
+    /// commits.
     pub(super) fn on_resolved(
         &mut self,
         to: Participant,
@@ -158,7 +158,7 @@ impl KeyValueService {
         }
     }
 
-    /// Proposes to delete the records of commits that all participants have resolved.
+    /// Proposes a `Forget` command for the commits that all participants have resolved.
     pub(super) fn propose_forget(&mut self, node: &mut NodeContext) {
         if !self.transactions.unresolved.finished.is_empty() {
             let finished = std::mem::take(&mut self.transactions.unresolved.finished);

@@ -1,20 +1,20 @@
-//! Watches: a poll for changes waits here until there are some, or until its wait is over.
+//! Long polls for watches. A poll waits until there are changes or its wait time ends.
 //!
 //! **Guarantees.** A watch is a cursor over the group's log. The group keeps no state for a watch between two polls, so
 //! a slow watcher costs nothing and any replica can serve the next poll. Watches see applied entries only. A poll fails
 //! if the log no longer holds the cursor's position, or if a failover lost it. No change is skipped silently.
 //!
 //! **Protocol.** Each waiting poll stores the index up to which it has searched the log without a match. At the end of
-//! each iteration of the event loop, some of the polls that are behind the applied index continue to search, each
-//! through a bounded part of the log. A poll that finds a change or has waited long enough becomes a read at the level
-//! that it asked for. The read proves its staleness and rejects histories that contradict the session, like any other
-//! read. An empty response thus proves that nothing has changed.
+//! each event loop iteration, the replica continues a limited number of polls that are behind the applied index. Each
+//! of these polls searches a bounded part of the log. A poll that finds a change or times out becomes a read at its
+//! requested level. Like any other read, it proves its staleness bound and rejects histories that contradict the
+//! session. An empty response thus proves that nothing has changed.
 //!
-//! **Transactions.** A watch sees the changes of a transaction over several groups with the entry that resolves it
-//! here, because that entry makes them visible.
+//! **Transactions.** A watch sees the changes of a cross-group transaction at the entry that resolves the transaction
+//! in this group, because that entry makes them visible.
 //!
-//! **Log retention.** A watched group keeps more log on disk than replication needs, for watches that are slow or come
-//! back. A group without watches keeps no extra log.
+//! **Log retention.** A watched group keeps more log on disk than replication needs, for watchers that are slow or
+//! reconnect. A group without watches keeps no extra log.
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
@@ -40,7 +40,7 @@ struct WatchPoll {
     read: Read,
     query: ChangesQuery,
     wait_until: Mono,
-    /// The log contains no change for this poll through this index.
+    /// The log contains no change for this poll up to and including this index.
     examined: Index,
 }
 
@@ -48,10 +48,10 @@ struct WatchPoll {
 #[derive(Default)]
 pub(super) struct Watches {
     polls: BTreeMap<RequestId, WatchPoll>,
-    /// The polls by the index that they have examined.
+    /// The polls, ordered by their `examined` index.
     order: BTreeSet<(Index, RequestId)>,
     waits: BTreeSet<(Mono, RequestId)>,
-    /// How long the group still counts as watched and keeps log for watches.
+    /// The time until which the group counts as watched and retains extra log for watches.
     watched_until: Option<Mono>,
 }
 
@@ -60,7 +60,7 @@ impl Watches {
         self.polls.len()
     }
 
-    /// Whether any poll can continue to search.
+    /// Whether any poll has applied entries left to search.
     pub(super) fn is_behind(&self, applied: Index) -> bool {
         self.order.first().is_some_and(|(examined, _)| *examined < applied)
     }
@@ -88,13 +88,13 @@ impl Watches {
         Some(poll)
     }
 
-    /// Takes one poll that can continue to search.
+    /// Removes and returns one poll that has applied entries left to search.
     fn take_behind(&mut self, applied: Index) -> Option<(RequestId, WatchPoll)> {
         let (_, id) = *self.order.first().filter(|(examined, _)| *examined < applied)?;
         self.take(id).map(|poll| (id, poll))
     }
 
-    /// Takes one poll that has waited long enough.
+    /// Removes and returns one poll whose wait time has ended.
     fn take_overdue(&mut self, now: Mono) -> Option<(RequestId, WatchPoll)> {
         let (_, id) = *self.waits.first().filter(|(until, _)| *until <= now)?;
         self.take(id).map(|poll| (id, poll))
@@ -138,7 +138,7 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Counts a group as watched after a restart if its log was kept for watches before.
+    /// Marks the group as watched after a restart, if its log still has entries that were retained for watches.
     pub(super) fn resume_watches(&mut self, node: &NodeContext, now: Now) {
         if self.log.kept_after() < self.log.base().position.index {
             self.count_as_watched(node, now);
@@ -152,7 +152,7 @@ impl KeyValueService {
         self.watches.watched_until = Some(now.mono + node.settings.watched_for);
     }
 
-    /// Lets up to `watch_steps_per_iteration` polls continue to search.
+    /// Continues the log search of up to `watch_steps_per_iteration` polls.
     pub(super) fn poll_watches(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         for _ in 0..node.settings.watch_steps_per_iteration {
             let Some((id, poll)) = self.watches.take_behind(self.applied().index) else {
@@ -163,7 +163,7 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Answers the polls that have waited long enough, with the position that they have reached.
+    /// Answers the polls whose wait time has ended, with the log position that each has reached.
     pub(super) fn end_overdue_polls(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         while let Some((id, poll)) = self.watches.take_overdue(now.mono) {
             self.read_changes(node, now, id, poll)?;
@@ -215,7 +215,7 @@ impl KeyValueService {
         self.start_read(node, now, id, read)
     }
 
-    /// Evaluates a read of changes.
+    /// Evaluates a watch poll: returns the changes after its cursor.
     pub(super) fn changes(
         &self,
         node: &NodeContext,

@@ -1,4 +1,4 @@
-//! The writes and other commands of a replica that are not answered yet.
+//! A replica's unanswered writes and other commands.
 
 use crate::event::RequestId;
 use crate::kv::state_machine::Command;
@@ -16,14 +16,14 @@ pub(super) struct Acknowledged {
     pub(super) recheck_before: Option<Mono>,
 }
 
-/// A write that was ordered.
+/// A write that has a position in the log.
 pub(super) struct PendingWrite {
     pub(super) id: RequestId,
     pub(super) arrived: Mono,
     pub(super) position: LogPosition,
 }
 
-/// A write that was ordered and is not both acknowledged and applied yet.
+/// A write that is in the log and still waits to be acknowledged, applied, or both.
 pub(super) struct OrderedWrite {
     pub(super) write: PendingWrite,
     pub(super) acknowledged: Option<Acknowledged>,
@@ -58,7 +58,7 @@ impl Writes {
         !self.queue.is_empty()
     }
 
-    /// Forgets a write. Returns whether it had been ordered, or none if the write is unknown.
+    /// Removes a write. Returns whether the write had entered the log, or `None` if the write is unknown.
     pub(super) fn forget(&mut self, id: RequestId) -> Option<bool> {
         if self.unordered.remove(&id).is_some() {
             self.queue.retain(|queued| queued.id.0 != id.0);
@@ -77,7 +77,7 @@ impl Writes {
     pub(super) fn take_unordered(&mut self) -> Vec<RequestId> {
         self.queue.clear();
         let mut taken: Vec<RequestId> = self.unordered.drain().map(|(id, _)| id).collect();
-        // The hash map has no fixed order. Simulations need one.
+        // Sort the ids, because hash map order is random and simulations must be deterministic.
         taken.sort_unstable();
         taken
     }
@@ -123,12 +123,12 @@ impl Writes {
         })
     }
 
-    /// The lowest index of a write that is not complete.
+    /// The lowest log index of a write that is not yet both acknowledged and applied.
     pub(super) fn first(&self) -> Option<Index> {
         self.ordered.first_key_value().map(|(index, _)| *index)
     }
 
-    /// Where a write was ordered. None if it was not ordered, or is complete.
+    /// The log position of a write. `None` if the write is not in the log yet, or is already acknowledged and applied.
     pub(super) fn ordered_at(&self, id: RequestId) -> Option<LogPosition> {
         let ordered = self.ordered.get(self.places.get(&id)?)?;
         Some(ordered.write.position)

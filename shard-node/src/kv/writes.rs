@@ -4,8 +4,8 @@
 //! unknown. The client can look it up by its idempotency key.
 //!
 //! In `async`, the lease prevents two primaries from acknowledging writes at the same time. The lease can expire after
-//! the core's acknowledgement. Such responses therefore wait for `Node::end_iteration`, which checks the lease with a
-//! later clock reading.
+//! the core's acknowledgement. Responses to `async` writes therefore wait for `Node::end_iteration`, which checks the
+//! lease with a later clock reading.
 
 use super::KeyValueService;
 use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
@@ -34,8 +34,8 @@ impl KeyValueService {
         self.writes.unordered.insert(id, arrived);
     }
 
-    /// Rejects a write if its session has seen a position that this history lacks (rule 8). Only the primary can tell
-    /// that the position was lost.
+    /// Rejects a write if its session has seen a log position that this replica's history lacks (rule 8). Only the
+    /// primary can conclude that the position was lost.
     pub(super) fn check_seen(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         let Some(seen) = seen.filter(|seen| !self.log.history().holds(*seen)) else {
             return Ok(());
@@ -113,7 +113,7 @@ impl KeyValueService {
         self.answer_writes(node, now.mono);
     }
 
-    /// Records that these writes are acknowledged. Earlier ones may not be.
+    /// Records that the writes at the indexes in `at` are acknowledged. Earlier writes may still be unacknowledged.
     pub(super) fn acknowledge_alone(&mut self, node: &mut NodeContext, now: Mono, at: &[Index], how: &Acknowledged) {
         for index in at {
             if let Some(write) = self.writes.ordered.get_mut(index) {
@@ -144,7 +144,7 @@ impl KeyValueService {
         }
         ordered.outcome = Some(match outcome {
             _ if ordered.write.position != at => Err(RequestError::Unknown {
-                reason: "another primary replaced its log entry".into(),
+                reason: "a new primary overwrote the write's log entry".into(),
             }),
             ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) => {
                 Ok(Answer::Written(vec![Ok(outcomes)]))
@@ -152,7 +152,8 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            // Handled above for commands at their own position. Entries without a command are never blocked.
+            // A blocked command that is still at its proposed position was handled above. Entries without a command are
+            // never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
             ApplyOutcome::Rejected(error) => Err(error.into()),
             ApplyOutcome::Noop => Err(RequestError::Unknown {
@@ -162,7 +163,8 @@ impl KeyValueService {
         self.answer_if_complete(node, now.mono, at.index);
     }
 
-    /// Answers the complete writes. Acknowledgements and outcomes arrive in log order, so these are the first ones.
+    /// Answers the writes that are acknowledged and applied. Acknowledgements and outcomes arrive in log order, so
+    /// these writes are at the front of the queue.
     fn answer_writes(&mut self, node: &mut NodeContext, now: Mono) {
         while let Some(first) = self.writes.first() {
             if !self.answer_if_complete(node, now, first) {
@@ -197,7 +199,7 @@ impl KeyValueService {
                 && !node.io.bugs.has(Bug::SkipWriteRecheck)
                 && !self.log.leads_under_lease(write.position.epoch, now)
             {
-                let reason = "the primary's lease expired before the response".into();
+                let reason = "the primary's lease expired before it could respond".into();
                 node.reply(write.id, Err(RequestError::Unknown { reason }));
                 continue;
             }
@@ -227,7 +229,7 @@ impl KeyValueService {
         node.reply(write.id, result);
     }
 
-    /// Answers the writes through this index that are not acknowledged. Their outcomes are unknown.
+    /// Fails the unacknowledged writes up to and including `through` with an unknown outcome.
     pub(super) fn abandon(&mut self, node: &mut NodeContext, through: Index, reason: &'static str) {
         let ordered = self.writes.ordered.range(..=through);
         let open = ordered.filter(|(_, ordered)| ordered.acknowledged.is_none());
@@ -237,10 +239,11 @@ impl KeyValueService {
         }
     }
 
-    /// Answers the writes from this index on. Their entries were removed before they were applied here.
+    /// Fails the writes at `from` and later with an unknown outcome. Their log entries were removed before this replica
+    /// applied them.
     pub(super) fn lose_writes(&mut self, node: &mut NodeContext, from: Index) {
         for id in self.writes.take_ordered_from(from) {
-            let reason = "another primary replaced its log entry".into();
+            let reason = "a new primary overwrote the write's log entry".into();
             node.reply(id, Err(RequestError::Unknown { reason }));
         }
     }

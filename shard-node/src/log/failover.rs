@@ -1,18 +1,18 @@
 //! Measures the phases of a failover at the new primary.
 //!
-//! A replica proposes itself by a compare-and-swap or, in `raft` and `paxos`, by a vote for itself.
+//! A replica campaigns ("proposes itself") by a compare-and-swap or, in `raft` and `paxos`, by voting for itself.
 
 use super::CoreStatus;
 use crate::event::FailoverPhases;
 use fulcrum_types::{Epoch, Mono, Role};
 use std::time::Duration;
 
-/// The failovers of one replica.
+/// Tracks the failover timing of one replica.
 #[derive(Debug)]
 pub(super) struct Failover {
     /// When the last message of the primary arrived.
     heard: Mono,
-    /// When this replica first proposed itself in the present campaign.
+    /// When this replica first proposed itself as primary in the current campaign.
     campaigned: Option<Mono>,
     /// The last epoch for which this replica proposed itself.
     proposed: Epoch,
@@ -38,18 +38,18 @@ impl Failover {
         }
     }
 
-    /// A message of the primary arrived. It ends the campaign of this replica.
+    /// Records a message from the primary. The message ends this replica's campaign.
     pub(super) fn heard_primary(&mut self, now: Mono) {
         self.heard = now;
         self.campaigned = None;
     }
 
-    /// Whether a message of the primary arrived within this time.
+    /// Whether the last message from the primary is at most `within` old.
     pub(super) fn hears_primary(&self, now: Mono, within: Duration) -> bool {
         now.since(self.heard) <= within
     }
 
-    /// This replica proposes itself as the primary of `epoch`. Returns whether it does so for the first time.
+    /// Records that this replica campaigns for `epoch`. Returns true on its first campaign for that epoch.
     pub(super) fn campaigns(&mut self, now: Mono, epoch: Epoch) -> bool {
         self.campaigned.get_or_insert(now);
         let is_first = epoch > self.proposed;
@@ -57,7 +57,8 @@ impl Failover {
         is_first
     }
 
-    /// Follows the core's status. Returns the phases so far when the new primary becomes ready to serve.
+    /// Updates the phase durations from the core's status. Returns them once, when the new primary becomes ready to
+    /// serve.
     pub(super) fn follow(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
         if status.role != Role::Primary {
             self.awaiting = false;
@@ -83,7 +84,7 @@ impl Failover {
         Some(self.phases)
     }
 
-    /// A client's write was acknowledged. Returns all phases if it is the first one of the epoch.
+    /// Records an acknowledged client write. Returns all phases if it is the first such write of the epoch.
     pub(super) fn acknowledged(&mut self, now: Mono) -> Option<(Epoch, FailoverPhases)> {
         let ready = self.ready.filter(|_| self.awaiting)?;
         self.awaiting = false;

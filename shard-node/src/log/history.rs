@@ -1,4 +1,4 @@
-//! Which epoch ordered each entry (rule 8).
+//! Maps each log index to the epoch of its entry (rule 8).
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition};
 
@@ -52,7 +52,7 @@ impl History {
         self.last
     }
 
-    /// The epoch that ordered an entry. Zero if the log has no such entry.
+    /// The epoch of the entry at `index`. Zero if the log has no such entry.
     pub(crate) fn epoch_of(&self, index: Index) -> Epoch {
         if index > self.last {
             return Epoch::ZERO;

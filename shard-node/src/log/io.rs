@@ -1,4 +1,4 @@
-//! The parts of a node that its replicas use, and the faults that end a replica.
+//! Node resources that the replicas share, and the faults that stop a replica.
 
 use crate::bugs::Bugs;
 use crate::event::{Observation, Output};
@@ -17,7 +17,7 @@ pub(crate) struct NodeIo {
 }
 
 impl NodeIo {
-    /// Reports a fact for metrics and logs.
+    /// Emits an observation for metrics and logs.
     pub(crate) fn observe(&mut self, observation: Observation) {
         self.out.push(Output::Observed(observation));
     }

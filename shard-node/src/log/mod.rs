@@ -1,8 +1,8 @@
 //! The replicated log of one group on this node.
 //!
-//! The log runs the group's protocol core, writes what the core wants durable, and exchanges messages with the other
-//! replicas. It knows neither keys nor clients. A service on top of it proposes commands, asks for read permits, and
-//! applies committed entries.
+//! The log runs the group's protocol core, persists the core's writes, and exchanges messages with the other replicas.
+//! It knows nothing about keys or clients. A service on top of it proposes commands, asks for read permits, and applies
+//! committed entries.
 //!
 //! **Events.** [`ReplicatedLog::next_event`] steps the core and runs its effects in order. It stops at the first effect
 //! that concerns the service, and returns it as a [`LogEvent`]. Disk writes, messages and responses thus keep the order
@@ -39,7 +39,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use voters::VoterContacts;
 
-/// What the service must do about an effect of the core.
+/// An effect of the core that the service must handle.
 #[derive(Debug)]
 pub(crate) enum LogEvent {
     /// A proposal was ordered. Its outcome is unknown until it is acknowledged.
@@ -58,7 +58,7 @@ pub(crate) enum LogEvent {
     },
     /// These proposals may be answered once they are applied, even while earlier proposals must still wait.
     AcknowledgedAlone { at: Vec<Index>, by: Vec<NodeId> },
-    /// Proposals through this index that are not acknowledged have an unknown outcome.
+    /// Unacknowledged proposals up to and including `through` have an unknown outcome.
     Abandoned { through: Index, reason: &'static str },
     /// A read permit, or the reason why there is none.
     Read { id: ReadId, answer: Answered },
@@ -72,10 +72,10 @@ pub(crate) enum LogEvent {
     },
 }
 
-/// What a log starts with, besides the data on disk.
+/// Parameters for opening a log, in addition to the data on disk.
 pub(crate) struct LogStart {
     pub(crate) boot: BootId,
-    /// Identity of the data on disk. A new one if acknowledged entries may be missing (rule 5).
+    /// The data id of the replica. It is a new id if acknowledged entries may be missing (rule 5).
     pub(crate) data: DataId,
     /// The disk is an older copy of this node's disk.
     pub(crate) reverted: bool,
@@ -96,7 +96,8 @@ pub(crate) struct ReplicatedLog {
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
     commit: Index,
-    /// As in the last hard state. The core sets a new value when it detects that its disk is an older copy.
+    /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
+    /// older copy.
     reverted_from: DataId,
     fsync: Fsync,
     pending: PendingWrites,
@@ -106,12 +107,12 @@ pub(crate) struct ReplicatedLog {
     contacts: VoterContacts,
     /// Inputs for the core, in order.
     inputs: VecDeque<Input>,
-    /// Effects of the core that were not run yet. The next one is last.
+    /// Effects of the core that have not run yet, in reverse order.
     effects: Vec<Effect>,
 }
 
 impl ReplicatedLog {
-    /// Opens the log on what the disk holds. `make_core` creates the protocol core.
+    /// Opens the log from the data on disk. `make_core` creates the protocol core.
     pub(crate) fn open(
         opened: OpenedGroup,
         start: &LogStart,
@@ -172,12 +173,12 @@ impl ReplicatedLog {
         self.input(Input::Propose { commands });
     }
 
-    /// Asks for a read permit. [`LogEvent::Read`] answers.
+    /// Asks for a read permit. The result arrives as [`LogEvent::Read`].
     pub(crate) fn ask_read(&mut self, id: ReadId, wanted: ReadWanted) {
         self.input(Input::Read { id, wanted });
     }
 
-    /// Lets a primary order a no-op that carries replicated time, if that time has reached `due`.
+    /// Asks a primary's core to append a no-op that carries replicated time, if replicated time has reached `due`.
     pub(crate) fn expiry_tick(&mut self, due: ReplicatedTime) {
         self.input(Input::ExpiryTick { due });
     }
@@ -248,18 +249,18 @@ impl ReplicatedLog {
         self.store.generation()
     }
 
-    /// Changes how durable writes must be before the core counts them as persisted.
+    /// Sets the fsync policy, which decides when the core's writes count as persisted.
     pub(crate) fn set_fsync(&mut self, fsync: Fsync) {
         self.fsync = fsync;
     }
 
-    /// Deletes up to `most` records of replaced states.
+    /// Deletes up to `most` records of old state generations.
     pub(crate) fn sweep(&mut self, io: &mut NodeIo, most: usize) -> Result<(), StorageError> {
         self.store.sweep(&mut io.store, most).map(|_| ())
     }
 }
 
-/// What watches read.
+/// Log access for watches.
 impl ReplicatedLog {
     /// Reads entries with their annotations. `first` must be above [`ReplicatedLog::kept_after`].
     pub(crate) fn entries<'a>(

@@ -1,4 +1,4 @@
-//! Runs the effects of the core. This is the only match on them.
+//! Runs the effects of the core. This is the only place that matches on `Effect`.
 
 use super::{LogEvent, NodeIo, ReplicaFault, ReplicatedLog};
 use crate::bugs::Bug;
@@ -73,7 +73,7 @@ impl ReplicatedLog {
         Ok(None)
     }
 
-    /// This replica proposes itself as the primary of `epoch`.
+    /// Records that this replica campaigns for `epoch`, and reports the election once per epoch.
     fn campaigns(&mut self, io: &mut NodeIo, now: Now, epoch: Epoch) {
         if self.failover.campaigns(now.mono, epoch) {
             let group = self.id;
@@ -114,7 +114,7 @@ impl ReplicatedLog {
         Ok(event)
     }
 
-    /// Applies a change of the stored log to what this log keeps in memory.
+    /// Updates the in-memory state for a change to the stored log.
     fn note(&mut self, io: &mut NodeIo, change: &LogChange) -> Option<LogEvent> {
         let group = self.id;
         match change {
@@ -168,7 +168,7 @@ impl ReplicatedLog {
 
     fn report_divergence(&self, io: &mut NodeIo, divergence: &Divergence) {
         if divergence.entries.is_empty() && !divergence.complete {
-            // The record has only a count. The replica that held the entries reports them if it returns.
+            // The record has only a count. The replica that held the entries reports them if it rejoins the group.
             return;
         }
         io.observe(Observation::DivergenceRecorded {

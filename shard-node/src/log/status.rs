@@ -1,4 +1,4 @@
-//! The core's status: what the service reads from it, and what the log reports when it changes.
+//! The core's status: a cached copy for the service, and the observations that status changes produce.
 
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
@@ -20,7 +20,7 @@ pub(crate) struct CoreStatus {
     pub(crate) ready: bool,
     /// No member with the group's data is left. An operator must force a start.
     pub(crate) needs_forced_start: bool,
-    /// In `raft` and `paxos`: the silent voters, if this replica cannot reach a majority. Otherwise empty.
+    /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
     in_sync: Vec<NodeId>,
     /// The core has changed its hard state since this status was read.
@@ -28,7 +28,7 @@ pub(crate) struct CoreStatus {
 }
 
 impl CoreStatus {
-    /// `mode` applies unless the configuration names another one.
+    /// Extracts the fields from `status`. `mode` is the default if the configuration names no mode.
     pub(super) fn of(status: &Status, mode: Mode) -> Self {
         Self {
             role: status.role,
@@ -79,7 +79,7 @@ impl ReplicatedLog {
         status.role == Role::Primary && status.epoch == epoch && status.ready && status.lease_left.is_some()
     }
 
-    /// Whether the last steps of the core may have changed the role. During a takeover, any step can change it.
+    /// Whether the last steps of the core may have changed the role. During a failover, any step can change the role.
     pub(crate) fn needs_refresh(&self, io: &NodeIo) -> bool {
         let status = &self.last_status;
         let leads = self.is_primary() && status.ready;
@@ -88,7 +88,7 @@ impl ReplicatedLog {
         status.is_outdated || takes_over
     }
 
-    /// The primary to ask instead of this replica, if known.
+    /// The primary to redirect requests to, if it is known and is not this replica.
     pub(crate) fn hint(&self, io: &NodeIo) -> Option<NodeId> {
         self.last_status.primary.filter(|primary| *primary != io.node)
     }
@@ -128,7 +128,7 @@ impl ReplicatedLog {
         }
     }
 
-    /// Reports what else has changed since the previous status: the in-sync set, and the end of a failover.
+    /// Reports changes of the in-sync set and the end of a failover, by comparing the status with `old`.
     pub(crate) fn report_progress(&mut self, io: &mut NodeIo, now: Now, old: &CoreStatus) {
         let (group, new) = (self.id, &self.last_status);
         if new.role == Role::Primary {
@@ -148,7 +148,7 @@ impl ReplicatedLog {
         }
     }
 
-    /// Reports how long the phases of a failover took, if this is the first write that is acknowledged after it.
+    /// Reports the durations of the failover phases, if this is the first acknowledged write after the failover.
     pub(crate) fn first_acknowledgement(&mut self, io: &mut NodeIo, now: Mono) {
         if let Some((epoch, phases)) = self.failover.acknowledged(now) {
             io.observe(Observation::FirstAcknowledgement {

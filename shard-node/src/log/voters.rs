@@ -1,4 +1,4 @@
-//! Detects that no majority of the voters answers this replica. `raft` and `paxos` only.
+//! Detects that this replica cannot reach a majority of the voters. `raft` and `paxos` only.
 //!
 //! Replicas without a primary probe each other at least once per `grace`. A voter that has sent nothing for two `grace`
 //! periods is therefore down or out of reach.
@@ -8,7 +8,7 @@ use fulcrum_types::{DataId, Member, Mono, NodeId, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The last message of each peer.
+/// Tracks the last message received from each peer.
 #[derive(Debug)]
 pub(super) struct VoterContacts {
     /// Data id and arrival time of the message.
@@ -29,7 +29,8 @@ impl VoterContacts {
         self.heard.insert(from, (data, now));
     }
 
-    /// The voters that do not answer or have lost their data, if no majority is left. Otherwise empty.
+    /// Returns the voters that are unresponsive or have lost their data, if the remaining voters are not a majority.
+    /// Otherwise returns an empty list.
     pub(super) fn missing(&self, own: NodeId, status: &Status, now: Mono) -> Vec<NodeId> {
         let voters = &status.configuration.in_sync;
         let answers = |voter: &&Member| match self.heard.get(&voter.node) {

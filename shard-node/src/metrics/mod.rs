@@ -124,7 +124,7 @@ impl NodeMetrics {
             )?,
             staleness: make.seconds(
                 "served_staleness_seconds",
-                "Staleness bound that the receipts of reads prove.",
+                "Staleness bound of reads, as proved by their receipts.",
                 &["keyspace", "level"],
             )?,
             errors: make.counter(
@@ -165,7 +165,7 @@ impl NodeMetrics {
             )?,
             diverged: make.counter(
                 "diverged_entries_total",
-                "Entries on this node that the surviving history lacks.",
+                "Log entries on this node that diverged from the history that survived a failover.",
                 by_keyspace,
             )?,
             acknowledged_lost: make.counter(
@@ -201,7 +201,8 @@ impl NodeMetrics {
             )?,
             in_doubt_time: make.histogram(
                 "transaction_in_doubt_seconds",
-                "Time from prepare to resolve. by: coordinator, or participant if the group had to ask.",
+                "Time from prepare to resolve. The by label is coordinator, or participant if the group had to \
+                 look up the outcome.",
                 &["keyspace", "by"],
                 PHASE_BUCKETS,
             )?,
@@ -217,7 +218,7 @@ impl NodeMetrics {
             )?,
             in_doubt_age: metrics.float_gauge(
                 "fulcrum_shard_node_transactions_in_doubt_oldest_seconds",
-                "Time for which the current primary has known its oldest transaction in doubt.",
+                "Age of the oldest transaction in doubt, measured from when the current primary learned of it.",
                 by_keyspace,
             )?,
             unresolved: make.gauge(
@@ -291,7 +292,7 @@ impl NodeMetrics {
             )?,
             min_in_sync: make.gauge(
                 "min_in_sync",
-                "Minimum number of in-sync replicas with which a group led by this node accepts writes.",
+                "Minimum in-sync replicas required to accept writes, for each group led by this node.",
                 by_group,
             )?,
             ready: make.gauge(
@@ -301,12 +302,12 @@ impl NodeMetrics {
             )?,
             majority_lost: make.gauge(
                 "majority_lost",
-                "1 while no majority of the group's voters answers this node, otherwise 0. `raft` and `paxos` only.",
+                "1 while this node cannot reach a majority of the voters, otherwise 0. `raft` and `paxos` only.",
                 by_group,
             )?,
             lag_entries: make.gauge(
                 "replication_lag_entries",
-                "Largest number of entries that a peer's replica lags behind.",
+                "Maximum replication lag of a peer's replicas, in log entries.",
                 &["keyspace", "peer"],
             )?,
             lag_seconds: metrics.float_gauge(
@@ -316,7 +317,7 @@ impl NodeMetrics {
             )?,
             commit_waits: make.counter(
                 "commit_waits_total",
-                "Samples in which a commit waited for this peer only. Each group is sampled once per second.",
+                "Samples in which this peer alone was delaying a commit. Each group is sampled once per second.",
                 by_peer,
             )?,
             disk_healthy: make
@@ -350,7 +351,7 @@ impl NodeMetrics {
                 )?
                 .with_label_values::<&str>(&[]),
             watching: make
-                .gauge("watch_steps_waiting", "Polls of watches that wait for a change.", &[])?
+                .gauge("watch_steps_waiting", "Watch long polls waiting for a change.", &[])?
                 .with_label_values(&[] as &[&str]),
             backup_snapshots: make
                 .gauge(

@@ -10,7 +10,7 @@ use prometheus::{IntCounterVec, IntGaugeVec};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Largest lag of a peer's replicas.
+/// The largest lag among the replicas on one peer.
 #[derive(Default)]
 struct Lag {
     entries: u64,
@@ -18,7 +18,7 @@ struct Lag {
 }
 
 impl NodeMetrics {
-    /// Adds the transactions of a group that this node leads.
+    /// Adds the transaction counts of a group that this node leads to its keyspace's gauges.
     fn transactions(&self, keyspace: &str, status: &TransactionsStatus) {
         for (sum, more) in [
             (&self.in_doubt, status.in_doubt),
@@ -160,7 +160,7 @@ fn waited_for(status: &Status) -> Option<NodeId> {
     behind.next().is_none().then_some(first.node)
 }
 
-/// Increases a counter to a total that was counted elsewhere.
+/// Raises a counter to the total `to`, which another component has counted.
 fn raise(counter: &IntCounterVec, label: &str, to: u64) {
     let counter = counter.with_label_values(&[label]);
     counter.inc_by(to.saturating_sub(counter.get()));

@@ -10,7 +10,8 @@ use fulcrum_replication::ProposalId;
 use fulcrum_types::{Answered, BootId, GroupId, GroupRequest, MapVersion, RequestError};
 use std::sync::Arc;
 
-/// This bit marks proposals that answer no request. The ids of requests count up from 1.
+/// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
+/// the two kinds of id do not collide.
 const OWN: u64 = 1 << 63;
 
 /// The parts of a node that its replicas share.
@@ -49,7 +50,7 @@ impl NodeContext {
         }
     }
 
-    /// Checks of a request that do not depend on its group: its map version, its keyspace, its deadline, and the load.
+    /// Runs the checks that do not depend on the request's group: map version, keyspace, deadline and the node's load.
     pub(super) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
         let map_version = self.map_version();
         let Some(map) = &self.map else {
@@ -92,13 +93,13 @@ impl NodeContext {
         self.io.out.push(Output::Reply { id, result });
     }
 
-    /// Returns an id for a proposal that answers no request.
+    /// Returns an id for an internal proposal, which belongs to no request.
     pub(crate) fn own_proposal(&mut self) -> ProposalId {
         self.own_proposals += 1;
         ProposalId(OWN | self.own_proposals)
     }
 
-    /// Reports a fact for metrics and logs.
+    /// Emits an observation for metrics and logs.
     pub(crate) fn observe(&mut self, observation: Observation) {
         self.io.observe(observation);
     }

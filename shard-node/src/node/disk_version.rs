@@ -2,11 +2,11 @@
 //!
 //! Before the first cluster map, the node receives the version that the metadata store has. If the version on disk is
 //! lower, every replica takes a new data id when it is opened (rule 5). Afterwards the node increments the version, at
-//! most every [`EVERY`] and only if something was written. The increment follows the new data ids in the journal, so a
-//! crash cannot keep the increment and lose the ids.
+//! most every [`EVERY`] and only if something was written. The journal records the new data ids before the increment,
+//! so a crash cannot keep the increment and lose the ids.
 //!
-//! The version does not reveal a copy that is younger than the last increment. Peers detect such a copy if at least one
-//! of them is reachable (`shard-node/replication/src/ordered/reverted.rs`).
+//! The version cannot detect a disk copy made after the last increment. Peers detect such a copy if at least one of
+//! them is reachable (`shard-node/replication/src/ordered/reverted.rs`).
 
 use super::{Node, NodeContext};
 use crate::event::Output;
@@ -14,7 +14,7 @@ use crate::storage::{BatchId, Durability, StorageError, disk_version, put_disk_v
 use fulcrum_types::Mono;
 use std::time::Duration;
 
-/// Time between two increments. The version reveals every copy that is older than this.
+/// Minimum time between two increments. The version detects every disk copy that is older than this.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// The disk version of a running node.
@@ -62,8 +62,8 @@ impl DiskVersion {
 }
 
 impl Node {
-    /// Compares the version on disk with the one that the metadata store had when the node started. Only the first call
-    /// counts.
+    /// Compares the version on disk with the one that the metadata store had when the node started. Calls after the
+    /// first have no effect.
     pub(super) fn compare_disk_version(&mut self, now: Mono, recorded: u64) {
         let version = &mut self.disk_version;
         if version.next.is_none() {
@@ -73,8 +73,8 @@ impl Node {
         }
     }
 
-    /// Increments the version if needed. Starts after the first cluster map, when the replicas on this node have been
-    /// opened.
+    /// Increments the disk version once after startup, then at most every 5 s and only after a write. Does nothing
+    /// until the node has received its first cluster map.
     pub(super) fn tend_disk_version(&mut self, now: Mono) {
         if self.context.map.is_some() {
             self.disk_version.tend(&mut self.context, now);

@@ -69,35 +69,36 @@ impl HostedReplica {
         }
     }
 
-    /// A storage batch is durable, with all batches before it.
+    /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(super) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.batch_done(node, now, done),
         }
     }
 
-    /// Answers what can be answered in the middle of an iteration of the event loop.
+    /// Sends the responses that are ready, without waiting for the end of the event loop iteration.
     pub(super) fn release(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.release(node, now),
         }
     }
 
-    /// Ends an iteration of the event loop. Returns whether the next iteration has work without new events.
+    /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
+    /// without new events.
     pub(super) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
         match self {
             Self::Ordered(service) => service.end_iteration(node, now),
         }
     }
 
-    /// Removes a request. Returns whether it was ordered or waited for a lock.
+    /// Removes a request without answering it. Returns how far the request had progressed.
     pub(super) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
         match self {
             Self::Ordered(service) => service.forget(node, now, id),
         }
     }
 
-    /// Answers all requests with an error, because the replica ends.
+    /// Fails all requests with `error`, because the replica is stopping.
     pub(super) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
         match self {
             Self::Ordered(service) => service.give_up(node, error),
@@ -110,7 +111,7 @@ impl HostedReplica {
         }
     }
 
-    /// Whether the replica serves and has caught up, or why not.
+    /// Returns `Ok` if the replica is serving and has caught up. Otherwise returns the reason.
     pub(super) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
         match self {
             Self::Ordered(service) => service.readiness(node, now),
@@ -130,14 +131,14 @@ impl HostedReplica {
         }
     }
 
-    /// The service of a replica with a log.
+    /// Returns the key-value service if this is an `Ordered` replica.
     pub(super) fn ordered(&self) -> Option<&KeyValueService> {
         match self {
             Self::Ordered(service) => Some(service),
         }
     }
 
-    /// Mutable access to the service of a replica with a log.
+    /// Returns the key-value service mutably if this is an `Ordered` replica.
     pub(super) fn ordered_mut(&mut self) -> Option<&mut KeyValueService> {
         match self {
             Self::Ordered(service) => Some(service),

@@ -1,4 +1,4 @@
-//! Starts, rebuilds and ends the replicas of this node, as the cluster map says.
+//! Starts, rebuilds and stops the replicas of this node according to the cluster map.
 
 use super::Node;
 use super::hosted::HostedReplica;
@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Node {
-    /// Adopts a newer cluster map. Starts the replicas that it places here, and removes those that certainly belong
-    /// elsewhere, with their data.
+    /// Adopts a newer cluster map. Starts the replicas that the map places here. Removes the replicas that definitely
+    /// belong elsewhere, and deletes their data.
     pub(super) fn adopt_map(&mut self, now: Now, map: Arc<ClusterMap>) {
         if self.context.map.is_some() && map.version() <= self.context.map_version() {
             return;
@@ -117,7 +117,7 @@ impl Node {
         }
     }
 
-    /// Ends a replica and answers its requests with an error. Returns its keyspace.
+    /// Stops a replica and fails its requests. Returns the replica's keyspace.
     pub(super) fn give_up(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
         let mut replica = self.replicas.remove(&id)?;
         replica.give_up(

@@ -1,20 +1,21 @@
 //! Decides which replicas belong elsewhere, and deletes their data.
 //!
-//! **When data may be deleted.** The current cluster map can be old, because after a start the metadata store may show
-//! an older map first. A group that is missing in an old map may be placed here by now. A replica is therefore removed
-//! only in two cases: the map is newer than the configuration that the replica knows, or that configuration lists this
-//! node neither as a replica nor in sync. This is safe for three reasons:
+//! **When data may be deleted.** The node's cluster map can be outdated, because the metadata store may return an older
+//! map first after a start. A group that an outdated map does not place here may be placed here by now. The node
+//! therefore removes a replica only in two cases: the map is newer than the replica's configuration, or that
+//! configuration lists this node neither as a replica nor as in sync. This is safe for three reasons:
 //! - Map and configuration versions are comparable, because both are revisions of the same store.
 //! - Placement adds a replica to the map and to the configuration in one transaction.
 //! - A replica leaves the in-sync set before it leaves the map.
 //!
 //! **Retained replicas.** Some replicas belong elsewhere, but their group still needs them:
-//! - In `async`, a former primary may be the only replica that knows which writes a failover lost. It stays until it has
-//!   asked the group's present primary and recorded the lost writes
-//!   (`shard-node/replication/src/ordered/certificate.rs`). It is in no in-sync set, so no read and no write waits for it.
+//! - In `async`, a former primary may be the only replica that knows which writes a failover lost. It stays until it
+//!   has queried the group's current primary and recorded the lost writes
+//!   (`shard-node/replication/src/ordered/certificate.rs`). It is not in the in-sync set, so no read or write waits for
+//!   it.
 //! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
-//!   voters themselves, and the metadata store follows. The store can be behind, above all after a restore from a
-//!   backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
+//!   voters themselves, and the metadata store is updated afterwards. The store can lag, especially after a restore
+//!   from a backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
 //!
 //! Loss certificates stay on disk until the group itself is dropped.
 
@@ -30,14 +31,14 @@ use fulcrum_types::{Epoch, GroupId, Member, Now};
 pub(super) enum Belonging {
     /// On this node. This is also assumed if the cluster map may be outdated.
     Here,
-    /// Elsewhere, but the group still needs it: it must report lost writes first, or it is still a voter.
+    /// Elsewhere, but the group still needs this replica, either to report lost writes or as a voter.
     Retained,
     /// Elsewhere. Its data may be deleted.
     Elsewhere,
 }
 
 impl Node {
-    /// Where a group's replica belongs, according to this map and to what the replica knows.
+    /// Decides where a group's replica belongs, based on `map` and the replica's hard state.
     pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
         if self.is_placed(map, group) {
             return Belonging::Here;
@@ -55,7 +56,7 @@ impl Node {
             return Belonging::Elsewhere;
         };
         let initial = keyspace.initial_mode();
-        // The group can have changed to `async` just before this replica failed as its primary.
+        // The group may have switched to `async` just before this replica failed as its primary.
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         // This replica may not know yet that its group has changed to `raft` or `paxos`.
@@ -82,7 +83,7 @@ impl Node {
         }
     }
 
-    /// Ends a replica that belongs elsewhere and begins to delete its data.
+    /// Stops a replica that belongs elsewhere and begins to delete its data.
     pub(super) fn dismiss(&mut self, group: GroupId) {
         self.give_up(group, "the group is no longer placed on this node");
         self.stopped.remove(&group);
@@ -116,8 +117,8 @@ impl Node {
                 }
             }
         }
-        // Group ids are assigned in order and never reused. A map with a later id is therefore new enough to know this
-        // group.
+        // Group ids are assigned in order and never reused. If the map contains a higher id but not this group, the
+        // group was dropped.
         let newest = map.groups().keys().next_back().copied().unwrap_or_default();
         let dropped = |group: &&GroupId| **group < newest && !map.groups().contains_key(group);
         let dropped: Vec<GroupId> = self.certified.iter().filter(dropped).copied().collect();
@@ -128,8 +129,9 @@ impl Node {
         }
     }
 
-    /// Begins to delete a group's data. Log and hard state are deleted at once, the rest in steps. If the group is
-    /// placed here again before the rest is gone, its incomplete data must not count as the old replica's (rule 5).
+    /// Begins to delete a group's data. Log and hard state are deleted immediately, and the rest incrementally. If the
+    /// group is placed here again before the deletion ends, the leftover data must not be mistaken for the old
+    /// replica's complete data (rule 5).
     pub(super) fn leave(&mut self, group: GroupId) {
         self.leaving.insert(group);
         self.certified.insert(group);

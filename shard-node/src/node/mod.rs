@@ -1,17 +1,18 @@
-//! A shard-node without its environment. It hosts replicas of many groups and is driven by events. It has no clock,
-//! randomness, threads or network.
+//! The I/O-free core of a shard-node. It hosts replicas of many groups and is driven by events. It has no clock,
+//! randomness, threads or network of its own.
 //!
 //! **Guarantees.** No message or response leaves before the data that it depends on is as durable as the keyspace
 //! requires.
 //!
 //! **Protocol.** The caller is an event loop. In each iteration it
 //! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica; ticks go to all.
-//! 2. calls [`Node::end_iteration`] with a fresh reading of the clock. The replicas answer what may be answered now and
-//!    propose the writes that arrived. Then the storage batch is closed. All replicas share it, so they share one
-//!    fsync.
+//! 2. calls [`Node::end_iteration`] with a fresh clock reading. The replicas send the responses that are ready and
+//!    propose the writes that arrived. The node then closes the storage batch. All replicas share that batch, and thus
+//!    one fsync.
 //! 3. runs the outputs in order.
 //!
-//! The storage reports each batch with [`Event::BatchDone`]. The replicas then send the messages that waited for it.
+//! The storage reports each completed batch with [`Event::BatchDone`]. The replicas then send the messages that waited
+//! for that batch.
 //!
 //! **Faults.** A damaged replica is rebuilt from its peers. A replica that cannot apply an entry stops. If the node's
 //! disk fails, the node answers all requests with errors, acknowledges nothing more and asks to be stopped
@@ -52,7 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Creates the protocol core of a replica.
 pub type Cores = Box<dyn Fn(Options, Restored, Now) -> Box<dyn Replica + Send> + Send>;
 
-/// How an incarnation of a node begins.
+/// Boot parameters of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot {
     /// Id of this incarnation.
@@ -61,19 +62,19 @@ pub struct Boot {
     pub clean: bool,
 }
 
-/// A shard-node without its environment.
+/// The I/O-free core of a shard-node.
 pub struct Node {
     context: NodeContext,
     replicas: BTreeMap<GroupId, HostedReplica>,
     /// Replicas that must not continue, with the reason.
     stopped: BTreeMap<GroupId, String>,
-    /// Groups that were on the disk at the start and that no cluster map has placed here since.
+    /// Groups found on disk at startup that no cluster map has placed on this node since.
     found: BTreeSet<GroupId>,
-    /// Groups without a replica here for which the disk may hold loss certificates.
+    /// Groups that have no replica on this node but may still have loss certificates on its disk.
     certified: BTreeSet<GroupId>,
-    /// Groups that belong elsewhere, but still need their replicas here.
+    /// Groups that the cluster map places elsewhere but that still need their replica on this node.
     retained: BTreeSet<GroupId>,
-    /// Groups with data that is being deleted in steps.
+    /// Groups whose data is being deleted incrementally.
     leaving: BTreeSet<GroupId>,
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
@@ -174,8 +175,8 @@ impl Node {
         }
     }
 
-    /// Sends the responses that are ready in the middle of an iteration, and returns the outputs so far. Read `now`
-    /// after the last [`Node::handle`]. [`Node::end_iteration`] must still follow.
+    /// Sends the responses that are ready, without waiting for the end of the iteration. Appends the outputs so far to
+    /// `out`. The caller must read `now` after the last [`Node::handle`], and must still call [`Node::end_iteration`].
     pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.fatal.is_none() {
             self.each(now, |replica, node| replica.release(node, now));
@@ -184,7 +185,8 @@ impl Node {
     }
 
     /// Ends an iteration of the event loop. Read `now` after the last [`Node::handle`], because reads are answered only
-    /// if their lease still holds at `now`. Returns whether the next iteration has work without new events.
+    /// if their lease still holds at `now`. Returns whether work remains, so that the loop must iterate again even
+    /// without new events.
     pub fn end_iteration(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
         let mut again = false;
         if self.fatal.is_none() {
@@ -200,12 +202,12 @@ impl Node {
         again && self.fatal.is_none()
     }
 
-    /// The storage batch that receives what is staged now.
+    /// The id of the open storage batch, which receives newly staged writes.
     pub(crate) fn open_batch(&self) -> BatchId {
         self.context.io.store.open_batch()
     }
 
-    /// Where an unanswered write or transaction step was ordered.
+    /// The log position of an unanswered write or transaction step.
     pub(crate) fn ordered_at(&self, group: GroupId, id: RequestId) -> Option<LogPosition> {
         self.replicas.get(&group)?.ordered()?.ordered_at(id)
     }

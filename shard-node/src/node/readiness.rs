@@ -1,9 +1,8 @@
 //! Whether the node is ready, for `/readyz`.
 //!
 //! A ready node has caught up in every group that the cluster map places on it. A rolling restart that waits until all
-//! nodes are ready therefore never takes a second replica of a group down. Only this node's replicas count. If a peer
-//! is down, the peer is not ready; this node stays ready, except for groups that the peer led and that have no new
-//! primary yet.
+//! nodes are ready therefore never takes down a second replica of a group. Only this node's replicas count. A peer's
+//! failure makes this node unready only while a group that the peer led has no new primary.
 //!
 //! The node uses only what it has learned since its start. It does not ask the metadata store, so it stays ready while
 //! the store is down.

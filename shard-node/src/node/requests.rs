@@ -1,4 +1,4 @@
-//! Clients' requests that wait, and calls to other groups.
+//! Tracks unanswered client requests and in-flight calls to other groups.
 
 use crate::event::{CallId, RequestId};
 use foldhash::fast::RandomState;
@@ -26,7 +26,7 @@ impl Requests {
         }
     }
 
-    /// Removes a request that was answered or given up. Returns the group at which it waited.
+    /// Removes a request that was answered, cancelled or expired. Returns the request's group.
     pub(super) fn remove(&mut self, id: RequestId) -> Option<GroupId> {
         let (group, deadline) = self.waiting.remove(&id)?;
         self.deadlines.remove(&(deadline, id));
@@ -43,7 +43,7 @@ impl Requests {
     }
 }
 
-/// The calls of a node to other groups that are in flight, each with the group that made it.
+/// The node's in-flight calls to other groups. Maps each call to the local group that made it.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCalls {
     last: u64,

@@ -84,9 +84,9 @@ impl Opener<'_> {
         if (trusted && !self.reverted) || node.io.bugs.has(Bug::KeepDataId) {
             return known;
         }
-        // The core reports a reverted disk.
+        // For a reverted disk, the core reports the new data id instead.
         if !self.reverted {
-            let reason = "unclean shutdown with fsync other than `always`; the last acknowledged writes may be lost";
+            let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });
         }
         self.fresh()

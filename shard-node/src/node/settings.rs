@@ -1,4 +1,4 @@
-//! Settings of a node, and what its protocol cores derive from them and from keyspace options.
+//! Node settings, and the protocol core options derived from them and from the keyspace options.
 
 use fulcrum_common::keyspace::{CAMPAIGN_INTERVAL, Keyspace, RATE_DRIFT_PPM};
 use fulcrum_replication::{Options, SlowLimits};
@@ -10,17 +10,17 @@ use std::time::Duration;
 pub struct NodeSettings {
     /// This node.
     pub node: NodeId,
-    /// How many requests may wait. The node rejects further ones as overload.
+    /// Maximum number of waiting requests. The node rejects further requests with `Overloaded`.
     pub waiting_max: usize,
-    /// How many bytes may be staged and not durable. The node rejects further writes as overload.
+    /// Maximum number of bytes that are staged but not yet durable. The node rejects further writes with `Overloaded`.
     pub staged_bytes_max: usize,
     /// How many bytes of decoded records the node caches. Its replicas share them equally.
     pub cache_bytes: usize,
     /// Interval between syncs of keyspaces with `fsync = interval`.
     pub sync_interval: Duration,
-    /// How many records of replaced states and removed groups are deleted in each tick.
+    /// Maximum number of records deleted per tick from old state generations and removed groups.
     pub sweep_records: usize,
-    /// How many polls of watches may wait at one group. The group rejects further ones as overload.
+    /// Maximum number of waiting watch polls per group. The group rejects further polls with `Overloaded`.
     pub watches_a_group: usize,
     /// How many polls of one group may search the log in one iteration of the event loop.
     pub watch_steps_per_iteration: usize,
@@ -28,23 +28,24 @@ pub struct NodeSettings {
     pub watch_log_bytes: usize,
     /// How long a group counts as watched after the last poll.
     pub watched_for: Duration,
-    /// How long a request waits for locks before it is rejected and the router sends it again. Must be shorter than the
-    /// time after which a router gives up on a silent node.
+    /// How long a request waits for locks before it fails and the router retries it. Must be shorter than the router's
+    /// timeout for an unresponsive node.
     pub lock_wait: Duration,
-    /// How many requests may wait for locks at one group. The group rejects further ones as overload.
+    /// Maximum number of requests per group that wait for locks. The group rejects further requests with `Overloaded`.
     pub lock_waiters_max: usize,
     /// How long a participant waits for a heartbeat of the coordinator before it asks the home group for the decision.
     pub in_doubt_timeout: Duration,
-    /// How long a participant waits at most, even with heartbeats.
+    /// Maximum time before a participant asks the home group for the decision, even if coordinator heartbeats arrive.
     pub in_doubt_max: Duration,
     /// How long a group waits after a failover before the next one. Doubles while failovers follow each other closely.
     /// Does not apply if the primary's node has lost its lease.
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
-    /// When a replica that delays commits is removed from the in-sync set.
+    /// Limits at which a replica that delays commits is removed from the in-sync set.
     pub slow_replicas: SlowLimits,
-    /// How many permits a read requests if the lease expires each time while the read is evaluated.
+    /// Maximum number of permits that one read requests. A read needs a new permit if the lease expires during its
+    /// evaluation.
     pub read_tries: u32,
 }
 

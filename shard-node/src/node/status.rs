@@ -21,21 +21,21 @@ pub struct NodeStatus {
     pub node: NodeId,
     /// The node's current incarnation.
     pub boot: BootId,
-    /// Version of the cluster map that it uses.
+    /// Version of the cluster map that the node uses.
     pub map_version: MapVersion,
-    /// Number of replicas that it hosts.
+    /// Number of replicas that the node hosts.
     pub replicas: usize,
     /// Replicas that have stopped, with the reason.
     pub stopped: BTreeMap<GroupId, String>,
     /// Number of requests that wait.
     pub waiting: usize,
-    /// Number of waiting requests that are polls of watches.
+    /// Number of waiting requests that are watch polls.
     pub watching: usize,
-    /// Number of states that are pinned for backups, over all replicas.
+    /// Number of snapshots pinned for backups, across all replicas.
     pub pinned: usize,
     /// Bytes staged and not durable yet.
     pub staged_bytes: usize,
-    /// Space on its disk. None if it is not known.
+    /// Space on the node's disk. None if unknown.
     pub disk: Option<DiskSpace>,
     /// Why the node must stop, if it must.
     pub fatal: Option<String>,
@@ -56,7 +56,7 @@ pub struct GroupStatus {
     pub mode: Mode,
     /// A write is accepted only if at least this many replicas are in sync.
     pub min_in_sync: u32,
-    /// In `raft` and `paxos`: the silent voters, if this replica cannot reach a majority. Otherwise empty.
+    /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
     /// Status of the protocol core.
     pub core: Status,
@@ -66,12 +66,12 @@ pub struct GroupStatus {
     pub transactions: TransactionsStatus,
 }
 
-/// The transactions of a replica. Except for the locked keys, only a primary knows them.
+/// Transaction statistics of a replica. All fields except `locked_keys` are known only on the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionsStatus {
     /// Transactions that are prepared here and have no known decision yet.
     pub in_doubt: usize,
-    /// How long this primary has known the oldest transaction in doubt.
+    /// Age of the oldest in-doubt transaction, measured from when this primary started to track it.
     pub oldest: Duration,
     /// Transactions that were committed here and that some participants may not have resolved.
     pub unresolved: usize,
@@ -81,7 +81,7 @@ pub struct TransactionsStatus {
     pub waiting: usize,
 }
 
-/// The unfinished transactions in a replica's state, in any role.
+/// The unfinished transactions in a replica's state. Available on backups and learners as well as on the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unfinished {
     /// Transactions that are prepared and not resolved, each with its home group.
@@ -152,8 +152,8 @@ impl Node {
         Ok(all)
     }
 
-    /// A checksum of a replica's state, and the index that the state has applied. Replicas with equal indexes have
-    /// equal checksums. Reads the whole state.
+    /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index
+    /// have the same checksum. Reads the whole state.
     pub fn checksum(&self, group: GroupId) -> Result<Option<(Index, u64)>, StorageError> {
         let Some(service) = self.service(group) else {
             return Ok(None);
@@ -163,7 +163,7 @@ impl Node {
         Ok(Some((index, machine.checksum(&self.context.io.store)?)))
     }
 
-    /// The unfinished transactions in a replica's state, as of the last entry applied. For checks.
+    /// The unfinished transactions in a replica's state, as of the last applied entry. Intended for invariant checks.
     pub fn unfinished(&self, group: GroupId) -> Result<Option<Unfinished>, StorageError> {
         let Some(service) = self.service(group) else {
             return Ok(None);
@@ -178,8 +178,8 @@ impl Node {
         }))
     }
 
-    /// How a transaction ended at a replica, as of the last entry applied. None if it is not known to have ended. For
-    /// checks.
+    /// How a transaction ended at a replica, as of the last applied entry. `None` if the replica knows of no decision.
+    /// Intended for invariant checks.
     pub fn verdict_on(&self, group: GroupId, id: TransactionId) -> Result<Option<Verdict>, StorageError> {
         let Some(service) = self.service(group) else {
             return Ok(None);

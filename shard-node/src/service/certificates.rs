@@ -1,4 +1,4 @@
-//! Converts this node's loss certificates to wire types. A router combines those of all nodes.
+//! Converts this node's loss certificates to wire types. A router combines the certificates of all nodes.
 
 use crate::kv::state_machine::Command;
 use crate::storage::{Certificate, EpochNeverLed, Opening};
@@ -6,7 +6,7 @@ use fulcrum_common::wire::internal;
 use fulcrum_common::wire::v1::failover_report_response as report;
 use fulcrum_types::{Entry, Epoch, Member, NodeId, Payload};
 
-/// Converts one certificate: the opening, then one part for each record of diverged entries.
+/// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.
 pub(super) fn certificate_to_wire(
     node: NodeId,
     keyspace: &str,
@@ -48,7 +48,8 @@ pub(super) fn certificate_to_wire(
     opening.into_iter().chain(records)
 }
 
-/// Converts what this node knows about the epochs themselves.
+/// Converts a certificate's notes about epochs: empty epochs, epochs that this node never led, and the winners of
+/// earlier epochs.
 pub(super) fn notes_to_wire(certificate: &Certificate) -> impl Iterator<Item = internal::EpochNote> + use<> {
     use internal::epoch_note::Note;
     let group = certificate.group.0;
@@ -92,7 +93,7 @@ fn lost_to_wire(acknowledged: bool, entry: Entry) -> report::LostEntry {
         Payload::Noop => Vec::new(),
         Payload::Command(command) => match Command::decode(command) {
             Ok(command) => command.into_keyed_writes(),
-            // A newer program wrote the command. Report the position of the entry without its writes.
+            // A newer release wrote the command. Report the position of the entry without its writes.
             Err(_) => Vec::new(),
         },
     };

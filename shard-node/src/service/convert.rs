@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The cluster map and deadline of a request. Limits of the whole request are checked here. The node checks the limits
-/// of each group's part.
+/// The cluster map and deadline used to convert a request. The conversion checks the limits of the whole request. The
+/// node checks the limits of each group's part.
 pub(super) struct Frame {
     pub(super) map: Arc<ClusterMap>,
     pub(super) deadline: Duration,

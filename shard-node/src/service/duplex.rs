@@ -2,7 +2,7 @@
 //!
 //! The event loop encodes responses into the stream's [`Outbox`]. One poll sends all of them as one batch. The stream
 //! accepts requests only while the client reads responses. A client that stops reading is therefore not served any
-//! further. It costs at most the memory for its outstanding responses.
+//! further. Such a client costs at most the memory for its outstanding responses.
 
 use fulcrum_common::wire::Malformed;
 use fulcrum_common::wire::batch::{ANSWER_BYTES, Batch, BatchBuilder};
@@ -42,19 +42,19 @@ impl<A: Message> Outbox<A> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers an expected response. Returns how many were expected before.
+    /// Registers an outstanding response. Returns the number of outstanding responses before this call.
     pub(super) fn expect(&self) -> usize {
         let mut state = self.state();
         state.outstanding += 1;
         state.outstanding - 1
     }
 
-    /// Adds an expected response.
+    /// Queues a finished response and decrements the outstanding count.
     pub(super) fn deliver(&self, answer: &A) {
         self.fill(|batch| batch.push(answer));
     }
 
-    /// Adds an expected response, which `put` encodes.
+    /// Queues a finished response, which `put` encodes, and decrements the outstanding count.
     pub(super) fn fill(&self, put: impl FnOnce(&mut BatchBuilder<A>)) {
         let mut state = self.state();
         state.outstanding = state.outstanding.saturating_sub(1);
@@ -71,7 +71,7 @@ impl<A: Message> Outbox<A> {
         self.state().outstanding
     }
 
-    /// Returns all finished responses. Returns `None` if there will be no more, and waits otherwise.
+    /// Takes all finished responses. If none is ready, waits, or returns `None` if no more will come.
     fn poll_take(&self, context: &mut Context<'_>, no_more: bool) -> Poll<Option<Batch<A>>> {
         let mut state = self.state();
         if !state.ready.is_empty() {

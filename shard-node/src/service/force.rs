@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 /// Checks that an operator may start a group from `replica`, which is on `node`. `dead` lists the nodes that do not
 /// answer and have no valid lease.
 ///
-/// The group must be unable to elect a primary: all members of the in-sync set are dead or have lost their data.
-/// In `raft` and `paxos`, half of them are enough. Each other living replica must have reported its log, and none may
-/// have a longer one.
+/// The group must be unable to elect a primary: all members of the in-sync set are dead or have lost their data. In
+/// `raft` and `paxos`, the loss of half the voters is enough. Every other live replica must have reported its log, and
+/// no such log may be longer than that of `replica`.
 pub(super) fn may_force(
     group: GroupId,
     mode: Mode,
@@ -42,22 +42,23 @@ pub(super) fn may_force(
     };
     if can_elect && !replica.needs_forced_start {
         return Err(format!(
-            "{group} was not started: these in-sync members count as alive and can elect a primary: {}. Wait for it \
-             (`fulcrum status`). If a member is lost, retry after its node lease expires \
+            "{group} was not started: these in-sync members are considered alive and can elect a primary: {}. \
+             Wait for the election (`fulcrum status`). If a member is lost, retry after its node lease expires \
              (`times.node_lease`, default 10 s)",
             alive.join(" ")
         ));
     }
-    // After a restart, this replica has no reports yet. It must wait for them, because another replica may have a
-    // longer log.
+    // After a restart, this replica does not know the logs of the other replicas. It must wait until they report their
+    // logs, because one may be longer.
     let is_silent = |other: &NodeId| {
         *other != node && !dead.contains(other) && replica.probed.iter().all(|p| p.member.node != *other)
     };
     if let Some(silent) = replica.configuration.replicas.iter().copied().find(is_silent) {
         return Err(format!(
-            "{group} was not started: {silent} has a node lease but has not reported its log, which can be longer. \
-             Retry in 5 s. If the error persists, repair the network or disk of {silent}. If that is impossible, stop \
-             {silent} and retry after its lease expires (`times.node_lease`, default 10 s)"
+            "{group} was not started: {silent} has a node lease but has not reported its log position, so it \
+             may have a longer log. Retry in 5 s. If the error persists, repair the network or disk of \
+             {silent}. If that is impossible, stop {silent} and retry after its lease expires \
+             (`times.node_lease`, default 10 s)"
         ));
     }
     let reach = |last: LogPosition| (last.epoch, last.index);
@@ -92,7 +93,7 @@ mod tests {
         LogPosition::new(1, index)
     }
 
-    /// Returns the status of n3. It is a learner in a group on n1, n2 and n3, and only n2 has reported its log.
+    /// Returns the status of n3, a learner in a group on n1, n2 and n3. Only n2 has reported its log.
     fn learner(in_sync: Vec<Member>, n2_ends_at: u64) -> Status {
         let now = Now {
             mono: Mono(1),

@@ -46,8 +46,8 @@ impl KvService {
         respond(answered.and_then(answer))
     }
 
-    /// Sends the parts of a batch to all groups at once. Each result returns to its position in the batch. If a group
-    /// returns an error, all its items get that error.
+    /// Sends the parts of a batch to their groups concurrently. Stores each result at its item's position in the batch.
+    /// If a group returns an error, all its items get that error.
     async fn call_parts<Item: Clone + Default>(
         &self,
         parts: Vec<Part>,
@@ -170,7 +170,8 @@ impl v1::kv_server::Kv for KvService {
         &self,
         _: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        // Groups judge the age of an id by their replicated time. A corrected wall clock can be far behind that time.
+        // Groups measure the age of a client id in their replicated time. After a clock correction, the wall clock can
+        // be far behind the replicated time.
         let times = self.context.inquire(Inquiry::GroupTimes).await?;
         let issued_at_ms = times.map_or_else(|| self.context.clock.now().wall_ms, |(_, newest_ms)| newest_ms);
         Ok(Response::new(v1::OpenSessionResponse {

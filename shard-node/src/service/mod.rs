@@ -84,7 +84,7 @@ fn bounded(deadline: Duration) -> Duration {
     deadline.min(timeout::LONGEST_DEADLINE)
 }
 
-/// Cancels a request in flight when it is dropped.
+/// A guard that cancels a request in flight when the guard is dropped.
 struct Asking<'a> {
     inbox: &'a Inbox,
     id: Option<RequestId>,

@@ -192,7 +192,7 @@ impl internal::shard_server::Shard for ShardService {
 }
 
 impl Outbox<internal::Response> {
-    /// Adds the response to a request. A passthrough response is encoded as the client receives it, so the router does
+    /// Queues the response to a request. A passthrough response is encoded in the client's format, so the router does
     /// not have to decode it.
     fn answer(&self, id: u64, passthrough: bool, result: Result<Answered, RequestError>) {
         let result = match result {

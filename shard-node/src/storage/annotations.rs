@@ -1,8 +1,8 @@
 //! Annotations of log entries. They record effects of an entry that its command does not show.
 //!
-//! The state machine writes an annotation in the same batch as the entry's state, and only if it has something to
-//! record. Watches read it together with the entry. It is deleted together with the entry. Annotations are not part of
-//! the replicated state, because replicas retain different parts of the log.
+//! The state machine writes an annotation in the same batch as the entry's state changes, and only if there is an
+//! effect to record. Watches read the annotation together with the entry. Deleting the entry also deletes its
+//! annotation. Annotations are not part of the replicated state, because replicas retain different parts of the log.
 
 use super::backend::{Reader, Space};
 use super::error::StorageError;

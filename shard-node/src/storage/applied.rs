@@ -1,6 +1,7 @@
-//! The record that says how far a state has been applied.
+//! The record of the last log entry applied to a group's state.
 //!
-//! Storage compares it with logs and snapshots. The state machine writes the record and appends the size of the data.
+//! The storage layer compares the record with logs and snapshots. The state machine writes the record and appends the
+//! size of the data to it.
 
 use super::backend::{Reader, Space};
 use super::error::StorageError;
@@ -30,7 +31,8 @@ impl LastApplied {
     }
 }
 
-/// Reads the record of a state. The decoder holds what the state machine appended.
+/// Reads a state's `LastApplied` record. The returned decoder holds the remaining bytes, which the state machine
+/// appended.
 pub(crate) fn read_applied(
     reader: &impl Reader,
     group: GroupId,

@@ -88,9 +88,11 @@ pub trait Reader {
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a>;
 }
 
-/// A storage engine. It takes one batch at a time and reports each to the notifier that it was opened with.
+/// A storage engine. It writes one batch at a time and reports each completed batch to the notifier that it was opened
+/// with.
 pub trait Backend: Reader + Send {
-    /// Starts to write a batch and returns at once. Reads are sure to see the batch only after it is reported as done.
+    /// Starts to write a batch and returns at once. Reads are guaranteed to see the batch only after the notifier
+    /// reports it as done.
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool);
 
     /// Returns a view that later batches do not change.
@@ -107,8 +109,8 @@ pub trait Backend: Reader + Send {
     /// Frees the disk space of deleted records soon. Call it after deleting many records.
     fn compact(&self) {}
 
-    /// A key that the store must write to each space after it has removed a group, if the backend needs that. The key
-    /// consists of fewer than 8 zero bytes.
+    /// Returns the key that the store must write to each space after it removes a group, or `None` if the backend needs
+    /// no such key. The key consists of fewer than 8 zero bytes.
     fn removal_marker(&self) -> Option<Bytes>;
 
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.

@@ -15,8 +15,7 @@ pub struct Batch {
     spaces: [GroupChanges; Space::ALL.len()],
 }
 
-/// The changes of one space, grouped by the first 8 bytes of their keys, which are the group id. The parts are in key
-/// order.
+/// The changes of one space, partitioned by group id (the first 8 bytes of each key). The partitions are in key order.
 #[derive(Clone, Debug, Default)]
 struct GroupChanges {
     by_start: BTreeMap<u64, Changes>,
@@ -30,7 +29,7 @@ struct Changes {
     bytes: usize,
 }
 
-/// Returns the first 8 bytes of a key as a number. Its order is that of the keys.
+/// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
 fn start_of(key: &[u8]) -> u64 {
     let mut start = [0; 8];
     let length = key.len().min(8);
@@ -68,8 +67,8 @@ impl GroupChanges {
 #[derive(Clone, Debug)]
 struct Change {
     value: Option<Bytes>,
-    /// The key exists neither in an older batch nor in the backend. If it is removed before this batch is written, no
-    /// change remains.
+    /// Whether the key is absent from all older batches and from the backend. Removing such a key before this batch is
+    /// written drops the change and leaves no tombstone.
     fresh: bool,
 }
 
@@ -111,7 +110,7 @@ impl Batch {
         self.spaces[space as usize].change(key).map(|change| &change.value)
     }
 
-    /// Moves all changes that cannot wait into a new batch. Only those of [`Space::State`] stay.
+    /// Moves all changes except those of [`Space::State`] into a new batch. Only state changes can be deferred.
     pub fn take_urgent(&mut self) -> Batch {
         let mut urgent = std::mem::take(self);
         std::mem::swap(
@@ -121,7 +120,8 @@ impl Batch {
         urgent
     }
 
-    /// Moves one group's state changes from `from` into this batch, which must not have any of this group.
+    /// Moves one group's state changes from `from` into this batch. This batch must not already have state changes of
+    /// that group.
     pub fn take_state(&mut self, from: &mut Batch, group: GroupId) {
         let Some(part) = from.spaces[Space::State as usize].take(group.0) else {
             return;
@@ -129,10 +129,10 @@ impl Batch {
         let state = &mut self.spaces[Space::State as usize];
         state.bytes += part.bytes;
         let before = state.by_start.insert(group.0, part);
-        debug_assert!(before.is_none(), "the batch already has changes of this group");
+        debug_assert!(before.is_none(), "the batch already contains changes for this group");
     }
 
-    /// Returns a copy with the changes of one group.
+    /// Returns a copy of the batch that contains only the changes of one group.
     #[must_use]
     pub fn of(&self, group: GroupId) -> Batch {
         let part = |parts: &GroupChanges| {
@@ -239,7 +239,7 @@ impl Iterator for Merge<'_> {
                 }
                 _ => {}
             }
-            // A removal returns nothing. The record that it hides was skipped above.
+            // A removal yields no record. The code above has already skipped the removed record in `below`.
             if let Some((key, change)) = self.changes.next()
                 && let Some(value) = &change.value
             {

@@ -1,11 +1,12 @@
-//! Loss certificates: records of what a failover of an `async` group, or a forced start, lost. No loss is silent.
+//! Loss certificates: records of the entries that an `async` failover or a forced start lost. Every loss is reported.
 //!
-//! A certificate is stored under the epoch that the promotion started. The promoted replica records the opening with
-//! its promotion. Replicas with the old history record their diverged entries before they truncate them.
+//! A certificate is stored under the epoch that the promotion started. The promoted replica records the certificate's
+//! `Opening` when it is promoted. Replicas with the old history record their diverged entries before they truncate
+//! them.
 //!
-//! Next to the certificate, a node stores what it knows about the epoch itself. One record says that nothing was
-//! acknowledged in it. Another says which epochs this node never led, up to the certificate's epoch.
-//! [`fulcrum_types::LossReports`] explains their use.
+//! A node stores two more records next to the certificate. One says that the certificate's epoch acknowledged nothing.
+//! The other lists the epochs that this node never led, up to the certificate's epoch. [`fulcrum_types::LossReports`]
+//! explains their use.
 //!
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 
@@ -19,11 +20,11 @@ use fulcrum_replication::contract::Divergence;
 use fulcrum_types::{Epoch, GroupId, LogPosition, Member};
 use std::collections::BTreeMap;
 
-/// Record number of the opening. The diverged entries follow it.
+/// Record number of the certificate's `Opening`. The records of diverged entries follow it.
 const OPENING: u64 = 0;
 /// Record number of [`EpochNeverLed`], after all diverged entries.
 const NEVER_LED: u64 = u64::MAX - 1;
-/// Record number of the fact that nothing was acknowledged in this epoch.
+/// Record number of the marker for an empty epoch, which acknowledged nothing.
 const EMPTY: u64 = u64::MAX;
 
 /// What this node knows about the losses of one failover.
@@ -39,11 +40,11 @@ pub struct Certificate {
     pub diverged: Vec<Divergence>,
     /// Whether the new epoch was empty: nothing was acknowledged in it.
     pub empty: bool,
-    /// The epochs up to the new one that this node never led.
+    /// The range of epochs, ending at `new_epoch`, that this node never led.
     pub never_led: Option<EpochNeverLed>,
 }
 
-/// Details of a certificate's opening.
+/// The first record of a certificate. It describes the promotion that started the new epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opening {
     /// The epoch that ended.
@@ -59,9 +60,9 @@ pub struct Opening {
 pub struct EpochNeverLed {
     /// The replica, with its data id.
     pub member: Member,
-    /// The first epoch. The last one is the epoch of the certificate.
+    /// The first epoch of the range. The range ends at the epoch of the certificate.
     pub first: Epoch,
-    /// The primary of the epoch before the first, if any.
+    /// The primary of the epoch before `first`, if any.
     pub before: Option<Member>,
 }
 

@@ -16,7 +16,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Format of the data directory. This program writes and reads only this one.
+/// Format version of the data directory. This program reads and writes no other version.
 pub(super) const FORMAT: u64 = 5;
 
 /// Free space that the engine needs to continue, in bytes.

@@ -1,8 +1,8 @@
 //! The disk version: a number that both the disk and the metadata store keep. It reveals that a disk was replaced by an
 //! older copy.
 //!
-//! The node increments it on disk first, then in the metadata store. A disk with a lower version than the store's is
-//! therefore an older copy.
+//! The node increments the version on disk first, then in the metadata store. A disk with a lower version than the
+//! metadata store is therefore an older copy.
 
 use super::backend::{Reader, Space};
 use super::error::StorageError;
@@ -11,9 +11,9 @@ use super::store::Store;
 use bytes::Bytes;
 use fulcrum_common::record::{Decoder, put_varint};
 
-/// Key of the disk version. Records of groups begin with a group id of 8 bytes. This key is shorter, so the node does
-/// not mistake it for a removed group and delete it. It sorts after all groups, because their ids begin with zero
-/// bytes.
+/// Key of the disk version. The key of every group record begins with an 8-byte group id. This key is shorter, so the
+/// node does not delete it as a leftover of a removed group. It sorts after all group records, because group ids begin
+/// with zero bytes.
 const KEY: &[u8] = b"disk";
 
 /// Returns the version of this disk, or 0 before the first increment.

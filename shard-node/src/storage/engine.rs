@@ -25,8 +25,8 @@ const MIB: u64 = 1024 * 1024;
 
 /// The engine's keyspace for [`Mark`]s. It is not a [`Space`], because the store does not use it.
 const MARKS: &str = "marks";
-/// Maximum number of memtables that may wait to be flushed before the writer pauses. At four, the engine itself blocks
-/// commits, and it never resumes if a flush has failed.
+/// Maximum number of memtables that may wait for a flush before the writer pauses. With four waiting memtables, the
+/// engine itself blocks commits, and it never resumes if a flush has failed.
 const MEMTABLES_WAITING_MAX: usize = 1;
 const FLUSH_POLL: Duration = Duration::from_millis(2);
 
@@ -158,11 +158,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Waits until few memtables are left to flush. The engine would otherwise wait inside a commit, and forever if a
-    /// flush has failed. Calling `persist` here reports such a failure.
+    /// Waits until at most `MEMTABLES_WAITING_MAX` memtables are left to flush. The engine would otherwise block inside
+    /// a commit, and would never resume if a flush has failed. Calling `persist` here reports such a failure.
     #[expect(
         clippy::disallowed_methods,
-        reason = "on the writer's own thread, which has nothing else to do"
+        reason = "runs on the dedicated writer thread, so blocking is safe"
     )]
     fn wait_for_flushes(&self) -> Result<(), StorageError> {
         while self.waiting_memtables() > MEMTABLES_WAITING_MAX {
@@ -216,8 +216,8 @@ fn start(store: &Path, options: FjallOptions) -> Result<OpenedEngine, fjall::Err
         .cache_size(options.cache_bytes)
         .max_journaling_size(options.journal_bytes.max(64 * MIB))
         .max_cached_files(Some(open_files::for_tables()))
-        // With two threads, one spins while the other compacts: it takes the compaction request and puts it back, again
-        // and again.
+        // With two worker threads, one spins while the other compacts. The idle thread repeatedly dequeues and requeues
+        // the compaction request.
         .worker_threads(1)
         .manual_journal_persist(true)
         .open()?;
@@ -269,7 +269,7 @@ fn io_cause(error: &fjall::Error) -> Option<&io::Error> {
     None
 }
 
-/// Whether the device answered, but with wrong data: a file is missing, too short or invalid.
+/// Whether an I/O error indicates damaged data, not a device failure: a file is missing, too short or invalid.
 fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
     matches!(

@@ -1,4 +1,4 @@
-//! Storage errors. Each message says what to do.
+//! Storage errors. Each message tells the operator what to do.
 
 use super::backend::Space;
 use fulcrum_types::{GroupId, Index, NodeId};
@@ -16,7 +16,7 @@ pub enum StorageError {
         /// The directory.
         path: String,
     },
-    /// A newer program wrote the directory.
+    /// A newer release wrote the directory.
     #[error(
         "data directory {path} has format {found}, and this release reads up to {supported}; use the release that \
          wrote it, or a newer one"
@@ -29,7 +29,7 @@ pub enum StorageError {
         /// The newest format that this program reads.
         supported: u64,
     },
-    /// An older program wrote the directory, in a format that this program does not read.
+    /// An older release wrote the directory, in a format that this release does not read.
     #[error(
         "data directory {path} has format {found}, and this release reads only {supported}; export the data with the \
          release that wrote it, and import it into a new data directory"
@@ -93,7 +93,7 @@ pub enum StorageError {
         /// What is wrong.
         reason: String,
     },
-    /// The parts of a received snapshot do not fit together. It must be sent again.
+    /// The parts of a received snapshot are inconsistent. The snapshot must be sent again.
     #[error("the snapshot received for group {group} is invalid ({reason}); it must be sent again")]
     BadSnapshot {
         /// The group.

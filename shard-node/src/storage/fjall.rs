@@ -1,8 +1,8 @@
 //! Disk backend on the `fjall` engine. All spaces share one journal, so that one fsync serves every group.
 //!
 //! The engine has no group commit and holds its journal lock during an fsync. One thread therefore does all the
-//! writing, one batch at a time. Readers never wait for it. After a failed write, every later batch fails with the same
-//! error. The backend never retries.
+//! writing, one batch at a time. Readers never wait for the writer thread. After a failed write, every later batch
+//! fails with the same error. The backend never retries.
 
 use super::backend::{Backend, BatchId, Notifier, RangeIter, Reader, Space};
 use super::batch::Batch;
@@ -33,8 +33,8 @@ struct Writer {
 impl FjallBackend {
     /// Opens or creates a data directory. Returns whether it was closed cleanly.
     ///
-    /// If it was not, everything unsynced is missing. With `fsync` other than `always`, that can include acknowledged
-    /// writes.
+    /// After an unclean shutdown, any unsynced data can be missing. With `fsync` other than `always`, that can include
+    /// acknowledged writes.
     pub fn open(
         path: &Path,
         owner: &DataDirectoryOwner,
@@ -76,8 +76,8 @@ impl FjallBackend {
 
 impl Drop for FjallBackend {
     fn drop(&mut self) {
-        // This is not a clean close. As in a crash, the batch in flight may still become durable. Its error was already
-        // reported.
+        // This is not a clean close. As in a crash, the batch in flight may still become durable. The writer has
+        // already reported any error.
         let _ = self.stop();
     }
 }
@@ -85,8 +85,8 @@ impl Drop for FjallBackend {
 impl Backend for FjallBackend {
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
         if let Some(writer) = &self.writer {
-            // The queue does not grow, because a store has one batch in flight. A writer that has ended has already
-            // reported why.
+            // The queue stays bounded, because a store has at most one batch in flight. If the send fails, the writer
+            // has ended and has already reported its error.
             let _ = writer.jobs.send(Job { id, batch, sync });
         }
     }
@@ -109,8 +109,9 @@ impl Backend for FjallBackend {
         }
     }
 
-    /// The engine deletes a journal only if each space has a record in its tables that is at least as new. Compaction
-    /// drops tombstones, so an idle node would keep its journals without the marker. No group has this key.
+    /// The engine deletes a journal only if the tables of each space hold a record at least as new as the journal.
+    /// Compaction drops tombstones, so an idle node would keep its journals without the marker. No group uses the
+    /// marker's key.
     fn removal_marker(&self) -> Option<Bytes> {
         Some(Bytes::from_static(&[0, 0]))
     }

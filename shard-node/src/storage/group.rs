@@ -1,11 +1,12 @@
 //! One group's view of the node's store: its log, its hard state, and the current generation of its state.
 //!
-//! All methods only stage changes. The runner states with [`Store::require`] how durable the changes must be. The
-//! runner then waits for the batch that the call returns.
+//! All methods only stage changes. The caller sets the required durability with [`Store::require`], then waits for the
+//! batch that this call returns.
 //!
-//! Applied state may be written late. Changes that depend on it, such as compaction, call [`Store::anchor`] to have it
-//! written with them. The applied index is written at once ([`GroupStore::note_applied`]). It shows a restarted replica
-//! that these entries were committed and are not an unacknowledged tail.
+//! The store may defer writing applied state. Changes that depend on that state, such as compaction, call
+//! [`Store::anchor`] so that the change and the state are written in one batch. The applied index is written at once
+//! ([`GroupStore::note_applied`]). It tells a restarted replica that the entries up to that index were committed and
+//! are not an unacknowledged tail.
 
 use super::annotations;
 use super::applied::LastApplied;
@@ -31,7 +32,7 @@ pub struct LogBase {
     pub time: ReplicatedTime,
 }
 
-/// Stored data of a group when it was opened.
+/// The result of opening a group: its storage, hard state and log.
 pub struct OpenedGroup {
     /// The group's storage.
     pub storage: GroupStore,
@@ -64,7 +65,7 @@ pub struct GroupStore {
     /// Entries before the base, kept for watches.
     pub(super) watch_backlog: WatchBacklog,
     staging: Option<Staging>,
-    /// Records of old generations may exist.
+    /// Whether records of old generations may still exist.
     leftovers: bool,
 }
 
@@ -72,8 +73,8 @@ impl GroupStore {
     /// Opens a group's storage and checks every record of its log.
     ///
     /// # Errors
-    /// [`StorageError::Corrupt`] concerns only this replica. Call [`GroupStore::reset`] and rebuild it with a new data
-    /// id.
+    /// [`StorageError::Corrupt`] concerns only this replica. Call [`GroupStore::reset`] and rebuild the replica with a
+    /// new data id.
     pub fn open(store: &Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
         let corrupt = |reason: fulcrum_common::record::Malformed| corrupt(group, Index::ZERO, reason);
         let meta = |field| store.get(Space::Meta, &meta_key(group, field));
@@ -131,7 +132,7 @@ impl GroupStore {
         })
     }
 
-    /// Reads only the hard state. Returns `None` if it is damaged.
+    /// Reads only the hard state. Returns `None` if it is missing or damaged.
     ///
     /// # Errors
     /// The disk cannot be read.
@@ -300,8 +301,8 @@ impl GroupStore {
     }
 
     fn truncate(&mut self, store: &mut Store, from: Index) -> Result<(), StorageError> {
-        // A previous incarnation may have applied and annotated these entries. Their replacements get annotations of
-        // their own.
+        // Before a restart, the replica may have applied and annotated these entries. The entries that replace them get
+        // their own annotations.
         annotations::forget(store, self.group, from, self.log.last())?;
         self.watch_backlog.truncate(from);
         self.log.truncate(store, from)
@@ -349,7 +350,8 @@ impl GroupStore {
 
     fn set_base(&mut self, store: &mut Store, base: LogBase) {
         self.base = base;
-        // Entries before the base exist only in the applied state, so both must be written together.
+        // The effects of entries before the base exist only in the applied state. The state and the new base must
+        // therefore be written together.
         store.anchor(self.group);
         store.put(
             Space::Meta,

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub struct Noted {
     /// The entry.
     pub entry: Entry,
-    /// The annotation of the state machine.
+    /// The annotation that the state machine wrote for the entry.
     pub annotation: Option<Bytes>,
 }
 

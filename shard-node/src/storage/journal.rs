@@ -1,8 +1,9 @@
 //! Distinguishes a torn tail from lost data in the engine's journals, before the engine opens them.
 //!
-//! **Reason.** The engine reads a journal up to the first invalid byte and silently truncates the rest. That can be a
-//! torn last batch, but also everything after a damaged sector. If the end of a torn batch reached the disk before
-//! its middle, the open even fails. After this check, only whole batches are left, so neither happens.
+//! **Reason.** The engine reads a journal up to the first invalid byte and silently truncates the rest. The truncated
+//! part can be a torn last batch, but also everything after a damaged sector. If the end of a torn batch reached the
+//! disk before its middle, the engine fails to open. This check leaves only whole batches, which prevents both the
+//! silent loss and the failed open.
 //!
 //! **Protocol.** Every batch carries a [`Mark`] with its own number and the number of the last batch known to be
 //! synced. After each sync, the [`Watermark`] file also stores the number of the last synced batch. That file is not
@@ -15,13 +16,14 @@
 //! - L >= S: the damaged part was never synced. It is the torn tail and is truncated.
 //! - L < S: acknowledged data is missing. The open fails, and nothing is changed.
 //!
-//! Older journals were synced completely, so damage in them is always lost data. A gap in the numbers counts as damage.
-//! Once the engine is open, [`Mark::check`] compares the last number that it recovered with S again.
+//! Older journals were synced completely, so damage in them is always lost data. A gap in the batch numbers counts as
+//! damage. Once the engine is open, [`Mark::check`] compares the last batch number that the engine recovered with S
+//! again.
 //!
-//! **Limits.** If the whole machine lost power, the watermark can be outdated. Damage to the very last synced batches
-//! then looks like a torn tail. A missing journal goes unnoticed if its batches are older than all others. A stored
-//! value may contain a copy of a mark of this store with a future number. Such a value could make the open fail, but
-//! never lose data.
+//! **Limits.** After a power loss, the watermark can be outdated. Damage to the last synced batches then looks like a
+//! torn tail. A missing journal goes unnoticed if it was the oldest journal. A stored value may contain bytes that form
+//! a valid mark of this store with a future batch number. Such a value could make the open fail, but cannot cause data
+//! loss.
 //!
 //! The file format is that of `fjall` 3.
 
@@ -48,7 +50,7 @@ const END_BYTES: usize = 1 + 8 + TRAILER.len();
 const TRAILER: &[u8; 4] = b"FJL\x03";
 const PAGE: usize = 4096;
 
-/// The mark of a batch: its own number and the last synced one. It is stored as a record of the batch.
+/// A record in every batch that holds the batch's number and the number of the last synced batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Mark {
     /// Number of the batch, one more than that of the previous batch.
@@ -90,7 +92,7 @@ impl Mark {
     pub(super) fn check(found: Option<Mark>, synced: u64, directory: &Directory) -> Result<u64, StorageError> {
         let last = found.unwrap_or_default().number;
         if last < synced {
-            let reason = format!("its last batch is {last}, but batch {synced} was synced");
+            let reason = format!("the last stored batch is {last}, but batch {synced} was already synced");
             return Err(directory.corrupt(&directory.engine(), reason));
         }
         Ok(last)
@@ -118,7 +120,7 @@ pub(super) fn repair(directory: &Directory, watermark: &mut Watermark) -> Result
         }
         let refuse = |reason: String| Err(directory.corrupt(path, format!("at byte {end}: {reason}")));
         if position + 1 < journals.len() {
-            return refuse("invalid data follows in a journal that is not the last one".into());
+            return refuse("invalid data in a journal other than the newest".into());
         }
         let marks = marks_in(rest, directory.tag());
         let synced = marks.iter().map(|mark| mark.synced).max().unwrap_or_default();
@@ -127,12 +129,12 @@ pub(super) fn repair(directory: &Directory, watermark: &mut Watermark) -> Result
             (Some(last), _) => last < synced,
             (None, Some(first)) => first.number <= synced,
             // No batch is left in the journals, so only the engine's tables can show whether synced data is missing.
-            // [`Mark::check`] compares them with the watermark, which is made durable before the truncation.
+            // [`Mark::check`] compares the tables with the watermark, which is made durable before the truncation.
             (None, None) => false,
         };
         if lost {
             return refuse(format!(
-                "some of the batches through {synced} are damaged or missing, but they were synced"
+                "batches up to {synced} were synced, but some are damaged or missing"
             ));
         }
         watermark.settle(synced).map_err(|e| directory.io_error(e))?;
@@ -171,12 +173,13 @@ fn truncate(path: &Path, end: usize) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Whether all bytes are zero. The engine allocates its journals in advance, so zeros were never written.
+/// Whether all bytes are zero. The engine preallocates its journals, so zeros indicate unwritten space.
 fn is_blank(bytes: &[u8]) -> bool {
     bytes.chunks(PAGE).all(|chunk| *chunk == [0; PAGE][..chunk.len()])
 }
 
-/// Returns all marks in `bytes`, including those of incomplete batches. Their content was true when they were written.
+/// Returns all marks in `bytes`, including those of incomplete batches. Such a mark is still reliable, because its
+/// numbers were correct when it was written.
 fn marks_in(bytes: &[u8], tag: u64) -> Vec<Mark> {
     let mut marks = Vec::new();
     let mut from = 0;
@@ -199,12 +202,12 @@ fn find(bytes: &[u8], key: &[u8; 16]) -> Option<usize> {
     }
 }
 
-/// The batches of all journals, in order.
+/// Tracks the position in the sequence of batches across all journals.
 #[derive(Default)]
 struct Chain {
     /// Number of the last batch, if there was any.
     last: Option<u64>,
-    /// The engine's sequence number of that batch.
+    /// The engine's sequence number of the last batch.
     sequence: u64,
 }
 

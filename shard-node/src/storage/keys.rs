@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{Epoch, GroupId, Index};
 
 /// Generation of a group's state. A snapshot is installed under a new generation next to the current state. One small
-/// write then makes it current.
+/// write then makes the new generation current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u32);
 
@@ -24,7 +24,8 @@ pub enum StateKind {
     Applied = 1,
     /// Key -> value or tombstone.
     Value = 2,
-    /// Expiry time and key -> version. The state machine checks the key at its expiry time.
+    /// Expiry index: (expiry time, key) -> version. If the key still has this version at that time, the state machine
+    /// replaces its value with a tombstone, or deletes its tombstone.
     Due = 3,
     /// Client and sequence number -> outcome of a write.
     Outcome = 4,
@@ -61,7 +62,7 @@ impl StateKind {
     }
 }
 
-/// Length of the prefix before the key of the record itself.
+/// Length of the prefix of a state key: group id, generation and kind.
 pub(crate) const STATE_PREFIX: usize = 8 + 4 + 1;
 
 /// Key of a state record.
@@ -75,7 +76,7 @@ pub fn state_key(group: GroupId, generation: Generation, kind: StateKind, key: &
     buffer.freeze()
 }
 
-/// Returns the key range of one kind: the first key, and the first key after the last.
+/// Returns the key range of one kind, with an inclusive start and an exclusive end.
 #[must_use]
 pub fn state_range(group: GroupId, generation: Generation, kind: StateKind) -> (Bytes, Bytes) {
     let start = state_key(group, generation, kind, &[]);

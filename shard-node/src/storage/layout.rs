@@ -1,7 +1,7 @@
 //! Checks files that the storage engine trusts without verification.
 //!
-//! The engine verifies its data blocks when it reads them. It ignores the checksum of a keyspace's table list, however.
-//! If that list is missing, it treats the keyspace as unfinished and deletes it.
+//! The engine verifies its data blocks when it reads them, but ignores the checksum of a keyspace's table list. If the
+//! table list is missing, the engine treats the keyspace as partly created and deletes the keyspace.
 
 use super::backend::Space;
 use super::directory::Directory;
@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 /// Number of the engine's keyspaces: the spaces, the marks, and the engine's own list of keyspaces.
 const KEYSPACES: usize = Space::ALL.len() + 2;
 
-/// Checks the files of a store. All batches through `synced` are known to be durable.
+/// Checks the files of a store. `synced` is the number of the last batch known to be durable.
 pub(super) fn check(directory: &Directory, synced: u64) -> Result<(), StorageError> {
     let store = directory.engine();
     let failed = |e| directory.io_error(e);
@@ -45,7 +45,7 @@ pub(super) fn check(directory: &Directory, synced: u64) -> Result<(), StorageErr
     Ok(())
 }
 
-/// Checks the table list in use. The file `current` holds its number and checksum.
+/// Checks the table list in use. The file named `current` holds the list's number and checksum.
 fn is_list_whole(keyspace: &Path) -> io::Result<bool> {
     let current = fs::read(keyspace.join("current"))?;
     let Some((number, rest)) = current.split_first_chunk::<8>() else {

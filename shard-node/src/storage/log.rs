@@ -3,8 +3,8 @@
 //! The key of a run is the index of its first entry. There are no gaps within or between runs. The engine has a high
 //! fixed cost per record, so the entries of one event loop iteration are written together.
 //!
-//! Truncating inside a run rewrites its first part. Compacting inside a run keeps the whole run until all its entries
-//! can go. Readers skip the entries at or before the log's base.
+//! Truncating inside a run rewrites the run with its remaining entries. Compacting inside a run keeps the whole run
+//! until all its entries are compacted. Readers skip the entries at or before the log's base.
 
 use super::backend::{Reader, Space};
 use super::codec;
@@ -21,7 +21,7 @@ const RUN_ENTRIES: usize = 256;
 /// Approximate size limit of a run in bytes. A single entry can be larger.
 const RUN_BYTES: usize = 128 * 1024;
 
-/// Index of a group's log records.
+/// In-memory index of the runs in a group's log.
 #[derive(Debug)]
 pub(super) struct Log {
     group: GroupId,

@@ -1,8 +1,8 @@
 //! A simulated disk with the guarantees of the real backend. The caller triggers crashes, stalls and damage.
 //!
-//! The disk outlives the backends opened on it, as a real disk outlives processes. Batches complete when the caller
-//! says so ([`MemoryDisk::complete`]) or at once ([`MemoryDisk::immediate`]). A crash rolls back writes that were not
-//! synced. The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
+//! The disk outlives the backends opened on it, as a real disk outlives processes. Batches complete on a call to
+//! [`MemoryDisk::complete`], or at once on a disk from [`MemoryDisk::immediate`]. A crash rolls back unsynced batches.
+//! The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
 
 use super::backend::{Backend, BatchDone, BatchId, Notifier, RangeIter, Reader, Space};
 use super::batch::Batch;
@@ -119,7 +119,7 @@ impl MemoryDisk {
         disk.undo.len() + disk.queue.len()
     }
 
-    /// Returns a copy that holds only what is sure to survive a crash now.
+    /// Returns a copy of the disk with only the data that is guaranteed to survive a crash now.
     #[must_use]
     pub fn survivor(&self) -> MemoryDisk {
         let disk = self.lock();
@@ -319,7 +319,8 @@ impl Reader for MemorySnapshot {
     }
 }
 
-/// Iterates over a shared map, 64 records at a time. It owns the map, so it cannot keep a borrowed iterator.
+/// Iterates over a shared map, 64 records at a time. This struct owns the map, so it cannot also store an iterator that
+/// borrows the map.
 struct MapRange {
     map: Arc<Map>,
     from: Bound<Bytes>,

@@ -4,16 +4,16 @@
 //! durable. Batches are atomic and become durable in order. After a crash, the store holds a prefix of them, which
 //! includes every batch that was reported durable with [`Durability::Synced`].
 //!
-//! **Protocol.** All groups of a node stage their changes in one open [`Batch`]. [`Store::close_iteration`] passes it
-//! to the [`Backend`] unless another batch is in flight. In that case the open batch keeps growing, so that one fsync
-//! serves everything staged during the previous one. Reads check the open batch, then the batch in flight, then the
-//! backend. When the backend reports a batch as done, [`Store::persisted`] drops it, because the backend then has its
-//! data.
+//! **Protocol.** All groups of a node stage their changes in one open [`Batch`]. [`Store::close_iteration`] passes the
+//! open batch to the [`Backend`] unless another batch is in flight. In that case the open batch keeps growing, so that
+//! one fsync covers everything staged during the previous fsync. Reads check the open batch, then the batch in flight,
+//! then the backend. When the backend reports a batch as done, [`Store::persisted`] drops the batch from memory,
+//! because the backend then has its data.
 //!
 //! **Applied state** is written late, because a restart can rebuild it from the log. Values that are replaced in the
 //! meantime are never written. Examples are old values of hot keys and the outcomes of finished requests. The state is
-//! written with changes that depend on it, such as a log compaction, or when it exceeds a size limit. Only the applied
-//! index is written at once, because the log does not show which entries are committed.
+//! written together with a change that depends on it, such as a log compaction, or when it exceeds a size limit. Only
+//! the applied index is written at once, because the log does not show which entries are committed.
 //!
 //! **Spaces.** All groups share four ordered maps, so the number of maps does not depend on the number of groups.
 //! [`GroupStore`] is one group's view of them.
@@ -26,8 +26,8 @@
 //! **Disk space.** Deleted records keep their disk space until the engine merges its tables. `reclaim` frees the space
 //! of removed groups.
 //!
-//! **Damage.** A torn tail is truncated. It only ever holds data that was not synced. Any other missing or unreadable
-//! data is an error that names the damaged part. `journal` explains how both are distinguished, and which damage goes
+//! **Damage.** A torn tail holds only unsynced data and is truncated. Any other missing or unreadable data is an error
+//! that names the damaged part. The `journal` module explains how to tell the two cases apart, and which damage goes
 //! unnoticed. Damage to one group's log stops only that replica ([`StorageError::Corrupt`]). Damage to shared files
 //! stops the node ([`StorageError::CorruptStore`]).
 //!

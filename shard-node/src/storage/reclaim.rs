@@ -4,13 +4,13 @@
 //! record and its tombstone. In a node with few writes, that may never happen. Removing a keyspace therefore takes
 //! three steps:
 //!
-//! 1. **Discard.** Once the group's new, empty state is durable, all tables that hold only its old state are dropped.
-//!    These are most of a large group, and dropping them costs almost nothing.
+//! 1. **Discard.** Once the group's new, empty state is durable, the reclaimer drops all tables that hold only the
+//!    group's old state. These tables hold most of a large group's data, and dropping them costs almost nothing.
 //! 2. **Delete.** The node deletes the remaining records one by one. It must wait for step 1: a dropped table can hold
 //!    the tombstone of a record in another table, and that record would reappear.
-//! 3. **Compact.** Some time after a group's last record was deleted, the tables of state and log are merged, unless
-//!    they are too large for a quick merge. Spaces that are too large keep at most two tables (64 MB each) with dead
-//!    records per group until their next regular merge.
+//! 3. **Compact.** When `compact_after` has passed since a group's last record was deleted, the reclaimer merges the
+//!    tables of the state and log spaces. It skips a space that is too large for a quick merge. Until its next regular
+//!    merge, such a space keeps at most two tables (64 MB each) with dead records per group.
 //!
 //! A table file is deleted once no snapshot and no older version of the engine's table list refers to it. The engine
 //! drops older versions when it flushes a memtable. Compaction therefore ends with flushes.
@@ -27,7 +27,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Size limit for merging a space at once, in bytes. Flushes wait during a merge, and writes wait for flushes.
+/// Size limit for compacting a whole space in one merge, in bytes. Flushes wait during a merge, and writes wait for
+/// flushes.
 const COMPACTED_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 const FLUSH_POLL: Duration = Duration::from_millis(10);
 const FLUSH_POLLS_MAX: u32 = 3000;
@@ -37,7 +38,7 @@ const FLUSH_POLLS_MAX: u32 = 3000;
 pub struct Discarded(Arc<AtomicBool>);
 
 impl Discarded {
-    /// Creates a result that is already done.
+    /// Creates a `Discarded` that already reports completion.
     #[must_use]
     pub fn at_once() -> Self {
         Self(Arc::new(AtomicBool::new(true)))
@@ -60,7 +61,7 @@ enum ReclaimJob {
     Compact,
 }
 
-/// The thread. Dropping this stops it after its current step.
+/// Handle of the thread that frees disk space. Dropping the handle stops the thread after its current step.
 pub(super) struct Reclaimer {
     jobs: Option<Sender<ReclaimJob>>,
     stopping: Arc<AtomicBool>,
@@ -115,7 +116,7 @@ impl Drop for Reclaimer {
         self.stopping.store(true, Ordering::Relaxed);
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic was logged. No other component depends on this thread.
+            // If the thread panicked, the panic is already logged. No other component depends on this thread.
             let _ = thread.join();
         }
     }
@@ -163,8 +164,7 @@ impl Worker {
                     if let Err(error) = self.compact() {
                         tracing::warn!(
                             %error,
-                            "cannot free the disk space of removed replicas now; later merges of the storage engine \
-                             free it"
+                            "cannot free the disk space of removed replicas now; later compactions will free it"
                         );
                     }
                 }
@@ -188,10 +188,10 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes the memtable to a table. Waits up to 30 s for it.
+    /// Flushes the memtable to a table. Waits up to 30 s for the flush.
     #[expect(
         clippy::disallowed_methods,
-        reason = "on a thread of its own, which has nothing else to do"
+        reason = "runs on a dedicated thread, so blocking is safe"
     )]
     fn flush(&self, keyspace: &Keyspace) -> Result<(), fjall::Error> {
         if self.is_stopping() {

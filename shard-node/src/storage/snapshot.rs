@@ -5,8 +5,8 @@
 //! more if a single record is larger. The sender reads from a store snapshot, so all parts show the state at one
 //! applied index while writes continue.
 //!
-//! The receiver stores the parts under a new generation. One small write makes that generation current. If that write
-//! never comes, the received data has no effect.
+//! The receiver stores the parts under a new generation. One small write makes that generation current. Without that
+//! write, the received data has no effect.
 
 use super::applied::LastApplied;
 use super::backend::{Durability, Reader, Space};

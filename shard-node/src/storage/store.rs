@@ -1,4 +1,4 @@
-//! The store of a node: two batches in memory on top of a backend.
+//! The store of a node: the open batch and the batch in flight, both in memory, on top of a backend.
 
 use super::backend::{Backend, BatchId, Durability, RangeIter, Reader, Space};
 use super::batch::Batch;
@@ -87,8 +87,9 @@ impl Store {
         self.open.set_new(space, key, value);
     }
 
-    /// States that a change in the open batch depends on the group's applied state so far. Both are then written
-    /// together. An example is a compaction, which removes log entries. Their effect exists only in that state.
+    /// Declares that a change in the open batch depends on the group's applied state so far. The store then writes the
+    /// change and the state together. For example, a compaction removes log entries, whose effects then exist only in
+    /// the applied state.
     pub fn anchor(&mut self, group: GroupId) {
         self.anchored.insert(group);
     }
@@ -111,8 +112,8 @@ impl Store {
         self.open_id
     }
 
-    /// Ends an iteration of the event loop. Submits the open batch if it is urgent or has too much applied state, and
-    /// if no other batch is in flight.
+    /// Ends an iteration of the event loop. If no batch is in flight, submits the open batch when it requires more than
+    /// `Durability::Lazy` or has too much applied state.
     ///
     /// Call it at the end of every iteration, even if the only event was a [`BatchDone`](super::BatchDone).
     pub fn close_iteration(&mut self) -> Option<BatchId> {
@@ -133,8 +134,9 @@ impl Store {
 
     /// Returns the changes for the next batch.
     ///
-    /// Applied state stays in memory as long as nothing depends on it, it is small enough, and the batch has other
-    /// changes. The log can rebuild it. Values that are overwritten or removed in the meantime are never written.
+    /// Applied state stays in memory as long as nothing depends on it, it is below its size limit, and the batch has
+    /// other changes. A restart can rebuild the state from the log. Values that are overwritten or removed in the
+    /// meantime are never written.
     fn take_open(&mut self) -> Batch {
         if std::mem::take(&mut self.whole) {
             self.anchored.clear();
@@ -144,8 +146,8 @@ impl Store {
         for group in std::mem::take(&mut self.anchored) {
             batch.take_state(&mut self.open, group);
         }
-        // Take the state of further groups until the rest is below the limit. State above the limit counts as waiting
-        // for the disk, and there may be no later batch to write it.
+        // Move the state of more groups into the batch until the deferred state is below the limit. The excess counts
+        // towards `pending_bytes`, and there may be no later batch to write it.
         while self.is_overfull()
             && let Some(group) = self.open.largest_state()
         {
@@ -223,16 +225,16 @@ impl Store {
         self.removed_with = Some(self.require(Durability::Written));
     }
 
-    /// Bytes that wait for the disk. Callers reject requests when it grows too large, which happens if the disk stalls.
-    /// State that is deferred within its limit does not count.
+    /// Bytes not yet written to disk. Callers reject requests when this number grows too large, which happens if the
+    /// disk stalls. Deferred state counts only above its limit.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let deferred = self.open.bytes_in(Space::State).min(self.deferred_max);
         self.open.bytes() - deferred + self.in_flight.as_ref().map_or(0, |(_, b)| b.bytes())
     }
 
-    /// Returns a view of one group that later changes do not affect. Keep it only briefly, because its data cannot be
-    /// freed meanwhile.
+    /// Returns a snapshot of one group, which later changes do not affect. Keep the snapshot only briefly, because it
+    /// prevents the engine from freeing the data.
     #[must_use]
     pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
         self.snapshot_with(self.open.of(group))
@@ -254,7 +256,7 @@ impl Store {
 
     /// Writes and syncs everything and marks the data as clean.
     ///
-    /// Dropping a store without this loses everything that was not submitted, as in a crash.
+    /// Dropping a store without calling `close` loses everything that was not submitted, as in a crash.
     pub fn close(mut self) -> Result<(), StorageError> {
         let batch = Arc::new(std::mem::take(&mut self.open));
         self.backend.submit(self.open_id, batch, true);

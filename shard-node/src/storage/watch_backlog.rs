@@ -1,10 +1,10 @@
 //! Log records that replication no longer needs, kept for watches that lag behind.
 //!
-//! By default nothing is kept. [`WatchBacklog::keep`] sets how many bytes to keep before the base of the log. They are
-//! stored only on disk.
+//! By default nothing is kept. [`WatchBacklog::keep`] sets how many bytes to keep before the base of the log. The kept
+//! records are stored only on disk.
 //!
-//! Marks, set while entries are appended, record how many bytes lie before an index. Dropping records therefore does
-//! not need to read them. Each compaction drops a bounded number.
+//! While entries are appended, the backlog sets marks that record the total bytes up to an index. The backlog can
+//! therefore drop records without reading them. Each compaction drops a bounded number of entries.
 
 use fulcrum_types::{Entry, Index};
 use std::collections::VecDeque;
@@ -14,11 +14,11 @@ const MARK_BYTES: u64 = 64 * 1024;
 /// How many extra entries a compaction may drop, beyond the number of entries that it compacts.
 const MORE_AT_A_TIME: u64 = 4_096;
 
-/// The log before its base.
+/// Tracks the log records that are kept before the log's base.
 #[derive(Debug)]
 pub(super) struct WatchBacklog {
     kept_after: Index,
-    /// Total bytes appended through an entry since the log was opened, in index order.
+    /// Pairs of an index and the total bytes appended through that index since the log was opened, in index order.
     marks: VecDeque<(Index, u64)>,
     appended: u64,
     most: u64,
@@ -56,7 +56,7 @@ impl WatchBacklog {
         }
     }
 
-    /// Removes the entries from `from` on.
+    /// Removes the marks of the entries from index `from` on.
     pub(super) fn truncate(&mut self, from: Index) {
         while self.marks.back().is_some_and(|(index, _)| *index >= from) {
             self.marks.pop_back();
@@ -64,7 +64,8 @@ impl WatchBacklog {
         self.appended = self.marks.back().map_or(0, |(_, bytes)| *bytes);
     }
 
-    /// Handles a compaction from base `was` to `base`. Returns the index through which records can be deleted.
+    /// Handles a compaction that moves the log's base from `was` to `base`. Returns the index through which records can
+    /// be deleted.
     pub(super) fn on_compaction(&mut self, was: Index, base: Index) -> Index {
         let at_once = base.0 - was.0 + MORE_AT_A_TIME;
         let through = self.surplus(base).min(Index(self.kept_after.0 + at_once));
@@ -75,7 +76,7 @@ impl WatchBacklog {
         self.kept_after
     }
 
-    /// Index through which the backlog exceeds its limit.
+    /// Returns the index through which entries must be dropped to bring the backlog within its size limit.
     fn surplus(&self, base: Index) -> Index {
         if self.most == 0 {
             return base;

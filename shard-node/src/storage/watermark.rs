@@ -1,7 +1,7 @@
 //! The watermark: a file next to the store with the number of the last synced batch.
 //!
-//! It is overwritten in place after each sync and not synced itself. The number was correct when it was written, so it
-//! can only be too low. [`journal`](super::journal) explains its use.
+//! The writer overwrites the file in place after each sync, but does not sync the file. The stored number can therefore
+//! be too low, but never too high. [`journal`](super::journal) explains its use.
 
 use super::directory::Directory;
 use super::error::StorageError;

@@ -1,5 +1,5 @@
-//! Traces of log entries from a primary. Each gets one span, from its arrival until this replica acknowledges that it
-//! is durable.
+//! Traces log entries received from a primary. Each entry gets one span, from its arrival until this replica
+//! acknowledges it as durable.
 
 use super::{ACK_TIMEOUT, FOLLOWED, Piece, Traced};
 use fulcrum_common::clock::Anchor;

@@ -1,9 +1,10 @@
 //! Traces of requests and log entries on this node.
 //!
 //! The node and the replication cores know nothing about traces. The event loop looks up the log position of each
-//! traced request. This module combines it with the times that the event loop and the effect runner observe: accepted,
-//! proposed, durable, sent, acknowledged and answered. [`requests`] does this for requests from clients, [`entries`]
-//! for log entries from a primary. Without traced requests, each step only checks that the tables are empty.
+//! traced request. This module combines that position with the times that the event loop and the effect runner observe:
+//! accepted, proposed, durable, sent, acknowledged and answered. [`requests`] does this for requests from clients, and
+//! [`entries`] for log entries from a primary. Without traced requests, each step only checks that the tables are
+//! empty.
 //!
 //! Not traced: elections, snapshots, and the node's own requests about transactions in doubt.
 
@@ -22,10 +23,10 @@ use fulcrum_types::{Answered, GroupId, GroupRequest, Index, Mono, NodeId, Reques
 use requests::RequestSpans;
 use std::time::Duration;
 
-/// Maximum number of requests, and of entries from primaries, that are traced at the same time. Others are processed
-/// without a trace.
+/// Maximum number of requests traced at the same time. The same limit applies to entries from primaries. Requests and
+/// entries above the limit are processed without a trace.
 const FOLLOWED: usize = 1024;
-/// Time after which a missing acknowledgement is no longer expected.
+/// How long a trace waits for an acknowledgement.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Index of a log entry from a primary, and the span that sent it.
@@ -127,7 +128,7 @@ impl Traces {
         }
     }
 
-    /// Called on each tick. Drops traces that no longer expect an acknowledgement.
+    /// Called on each tick. Drops traces whose acknowledgement has timed out.
     pub(crate) fn tick(&mut self, now: Mono) {
         if !self.is_empty() {
             self.requests.expire(now);
@@ -136,7 +137,7 @@ impl Traces {
     }
 }
 
-/// A child span, with times of the shard-node's clock.
+/// A child span. Its start and end are readings of the node's monotonic clock.
 struct Piece {
     context: TraceContext,
     parent: u64,
@@ -148,7 +149,7 @@ struct Piece {
 }
 
 impl Piece {
-    /// Creates a span for a part of a request's time in this node.
+    /// Creates a child span for one phase of a request on this node.
     fn part_of(parent: TraceContext, name: &'static str, start: Mono, end: Mono) -> Self {
         Self {
             context: trace::reserve(parent).unwrap_or(parent),

@@ -24,7 +24,7 @@ struct Followed {
     group: GroupId,
     arrived: Mono,
     taken: Mono,
-    /// Number of the event loop iteration that took it.
+    /// Number of the event loop iteration that dequeued the request.
     iteration: u64,
     entry: Option<Entry>,
     /// Whether the request can cause a log entry.
@@ -93,7 +93,7 @@ impl RequestSpans {
             writes: match &request.operation {
                 Operation::Write(_) => true,
                 Operation::Transaction(step) => !step.is_read(),
-                // Backup cuts are not traced, because they belong to no client request.
+                // Backup cuts are not traced as writes, because they belong to no client request.
                 Operation::Read(_) | Operation::Outcome(_) | Operation::Cut(_) => false,
             },
             again: 0,
@@ -255,7 +255,7 @@ impl RequestSpans {
 }
 
 impl Followed {
-    /// Whether this is a read that was not answered in the iteration that took it.
+    /// Whether this is a read that was not answered in the event loop iteration that dequeued it.
     fn has_waited(&self, iteration: u64) -> bool {
         !self.writes && self.iteration != iteration
     }

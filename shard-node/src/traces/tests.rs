@@ -112,7 +112,7 @@ fn read(query: Query) -> GroupRequest {
 
 #[test]
 fn a_read_that_waits_beyond_its_iteration_records_the_wait() {
-    // A process has only one recorder. No other test needs one.
+    // A process can install only one recorder. This is the only test that needs one.
     trace::install(Recorder::new(Kept, 0.0)).unwrap();
     let mut traces = Traces::default();
     let scan = Query::Scan {

@@ -1,8 +1,8 @@
 //! The receiving side of links.
 //!
-//! A link belongs to one incarnation of its sender. After the sender restarts and introduces itself again, messages on
-//! its old links are useless. Replicas would reject each of them by its boot id. The receiver therefore closes an old
-//! link when its next batch arrives.
+//! A link belongs to one incarnation of its sender. After the sender restarts and opens a new link, messages on its old
+//! links are obsolete. Replicas would reject these messages because of their old boot id. The receiver therefore closes
+//! an old link when the link's next batch arrives.
 
 use super::message::message_from_wire;
 use super::{LocalPeer, Network};
@@ -50,8 +50,8 @@ impl PeerIncarnations {
 }
 
 impl PeerService {
-    /// Checks the introduction of a peer. Returns its node id and boot id if the introduction is addressed to this node
-    /// and cluster.
+    /// Validates a peer's `Hello`. Returns the peer's node id and boot id if the `Hello` is addressed to this node and
+    /// cluster.
     fn introduced(&self, hello: Option<Hello>) -> Result<(NodeId, BootId), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the first batch of a link must contain `hello`"))?;
         let me = &self.local;
@@ -63,7 +63,7 @@ impl PeerService {
         }
         if hello.to != me.node.0 {
             return Err(Status::failed_precondition(format!(
-                "this is {}, not {}; the sender's cluster map is out of date",
+                "this node is {}, not {}; the sender's cluster map is out of date",
                 me.node,
                 NodeId(hello.to)
             )));

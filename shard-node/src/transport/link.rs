@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-/// Time after which the log reports a peer that is not in the cluster map.
+/// How long a peer may be missing from the cluster map before the node logs a warning.
 const MAP_WITHIN: Duration = Duration::from_secs(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// A connection counts as broken if the peer answers no ping within the sum of these two times.
+/// A connection counts as broken if the peer answers no ping within `PING_EVERY` plus `PONG_WITHIN`.
 const PING_EVERY: Duration = Duration::from_secs(1);
 const PONG_WITHIN: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -65,11 +65,11 @@ pub(super) async fn run(
 /// Waits until the cluster map has the peer's address. Returns `None` if the map is no longer updated.
 async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) -> Option<String> {
     let is_known = |map: &Arc<ClusterMap>| map.address(peer).is_some();
-    // A group configuration can arrive before the cluster map that belongs to it.
+    // A group configuration can name a peer before the cluster map with that peer's address arrives.
     if tokio::time::timeout(MAP_WITHIN, map.wait_for(is_known)).await.is_err() {
         tracing::warn!(
             %peer,
-            "a group on this node has a replica on a node that is not in the cluster map; start that node, or wait \
+            "a peer replica is on a node that is not in the cluster map; start that node, or wait \
              until the replica is rebuilt elsewhere (`fulcrum placement show`: rebuild_after)"
         );
     }
@@ -115,7 +115,8 @@ fn hello(local: &LocalPeer, peer: NodeId) -> PeerBatch {
 /// Why a stream ended.
 struct StreamEnd {
     reason: String,
-    /// The peer rejected the stream. It will probably reject the next one, too, so the delay keeps growing.
+    /// Whether the peer rejected the stream. The peer will probably reject the next stream too, so the reconnect delay
+    /// keeps growing.
     refused: bool,
 }
 

@@ -36,7 +36,7 @@ const VOTE: u8 = 12;
 const FETCH: u8 = 13;
 const FETCHED: u8 = 14;
 
-/// Converts a message to the wire.
+/// Converts a message to its wire format.
 #[must_use]
 pub(super) fn message_to_wire(group: GroupId, message: &Message) -> internal::PeerMessage {
     let mut body = BytesMut::with_capacity(size_hint(&message.body));
@@ -54,7 +54,7 @@ pub(super) fn message_to_wire(group: GroupId, message: &Message) -> internal::Pe
     }
 }
 
-/// Converts a message from the wire.
+/// Converts a message from its wire format.
 ///
 /// # Errors
 /// Describes what is wrong with the message.

@@ -2,14 +2,15 @@
 //! share.
 //!
 //! **Guarantees.** While a stream is open, messages to a peer arrive in order. The messages of one event loop iteration
-//! travel in as few batches as possible. Any message may be lost, because the replication protocol repeats it.
+//! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
+//! retransmits.
 //!
 //! **Protocol.** The sender opens `Peer.Link` and introduces itself with its cluster, its node id, the expected
 //! receiver and its boot id. A receiver with another cluster or node id rejects the stream. An address that now belongs
 //! to another node therefore does no harm. Keep-alive pings detect a peer that disappears. The sender then reconnects
 //! to the address in its current cluster map, with increasing delays.
 //!
-//! Before the introduction, `fulcrum_common::tls` checks the sender's certificate.
+//! Before the sender introduces itself, `fulcrum_common::tls` checks its certificate.
 
 mod accept;
 mod link;
@@ -78,7 +79,7 @@ impl Transport {
         }
     }
 
-    /// Queues a message, which may be lost. Call it within a tokio runtime.
+    /// Queues a message. Delivery is not guaranteed. Call this method within a tokio runtime.
     pub(crate) fn send(&mut self, to: NodeId, group: GroupId, message: &Message, traced: Vec<TracedEntry>) {
         if !self.network.connects(self.local.node, to) {
             return;

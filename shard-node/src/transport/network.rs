@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Controls which nodes receive messages from which others. Clones share the same state, so nodes with clones of one
-/// `Network` are connected.
+/// Controls which nodes can send messages to each other. Clones share their state, so one `Network` controls all nodes
+/// that hold a clone of it.
 #[derive(Clone, Debug, Default)]
 pub struct Network {
     inner: Arc<Inner>,

@@ -1,6 +1,6 @@
 //! Bounded queue of messages to one peer. When it is full, the oldest message is dropped.
 //!
-//! The replication protocol repeats lost messages, and newer messages are more useful than older ones. Dropping the
+//! The replication protocol retransmits lost messages, and newer messages are more useful than older ones. Dropping the
 //! oldest therefore keeps a slow link useful. Without a connection, the queue keeps only the last 64 messages, because
 //! older ones would be outdated after a reconnect.
 

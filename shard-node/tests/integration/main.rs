@@ -1,4 +1,5 @@
-//! Tests of shard-nodes with real sockets and disks. They form one program, because each further program costs build time.
+//! Tests of shard-nodes with real sockets and disks. They share one test binary, because each additional binary adds
+//! build time.
 
 mod api;
 mod cluster;

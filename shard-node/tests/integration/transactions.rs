@@ -1,5 +1,5 @@
-//! Tests of transaction commands over the network. The nodes send their own requests to home groups through the client
-//! that they were started with.
+//! Tests of transaction commands over the network. Each node sends its own requests to home groups through the
+//! `GroupClient` that the test gives it.
 
 use crate::support::{Cluster, channel, scrape, wait_for};
 use async_trait::async_trait;
@@ -20,7 +20,7 @@ fn participant(group: GroupId) -> Participant {
     Participant::new(KEYSPACE, group)
 }
 
-/// A simulated home group that has committed every transaction.
+/// A fake home group that reports every transaction as committed.
 #[derive(Default)]
 struct Committed {
     asked: Mutex<Vec<(Participant, Operation)>>,

@@ -19,7 +19,7 @@ async fn refused(cluster: &Cluster, config: ShardNodeConfig) -> StartError {
     started.err().expect("the node must not start")
 }
 
-/// A clock that checks at each call whether the starting node already accepts connections.
+/// A test clock that records, each time it is read, whether the starting node already accepts connections.
 struct ConnectionProbe {
     at: SocketAddr,
     accepted: Mutex<Vec<bool>>,
@@ -33,7 +33,7 @@ impl Clock for ConnectionProbe {
     }
 }
 
-/// Opening the data can take a while. A client that connected in the meantime would wait, although another replica
+/// Opening the node's data can be slow. A client that connected in the meantime would wait, although another replica
 /// could answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_accepts_no_connections_before_its_data_is_open() {

@@ -51,7 +51,7 @@ impl BareEcho {
         })
     }
 
-    /// Makes one call. Fails if the response has another length.
+    /// Makes one call. Fails if the response differs in length from the payload.
     pub(crate) fn call(&self, payload: Bytes) -> impl Future<Output = Result<()>> + Send + use<> {
         let mut client = self.client.clone();
         async move {

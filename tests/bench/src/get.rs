@@ -1,8 +1,8 @@
-//! Measures linearizable gets: single requests through the router and directly to the primary, compared to a bare echo,
-//! and pipelined requests.
+//! Measures linearizable gets. Single requests go through the router or directly to the primary, and are compared with
+//! a bare echo server. The benchmark also measures pipelined requests.
 //!
-//! There is only one shard group, so a single primary thread answers, as in the echo server. Its two backups run at the
-//! same time.
+//! There is only one shard group, so a single thread answers, as in the echo server. The group's two backups run during
+//! the measurement.
 
 use crate::Plan;
 use crate::echo::BareEcho;

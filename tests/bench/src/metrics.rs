@@ -36,7 +36,7 @@ pub(crate) async fn fsyncs(cluster: &LocalCluster) -> Result<Fsyncs> {
     Ok(sum)
 }
 
-/// Returns the mean duration of each transaction phase since the start of the router, in milliseconds.
+/// Returns the mean duration of each transaction phase since the router started, in milliseconds.
 pub(crate) async fn phases(router: SocketAddr) -> Result<Vec<(&'static str, f64)>> {
     let text = scrape(router).await?;
     let mean = |phase: &'static str| {

@@ -1,5 +1,5 @@
-//! Compares durable puts in voting keyspaces with those in a `sync` keyspace, and measures whether a backup that has
-//! stopped delays writes.
+//! Compares durable puts in `raft` and `paxos` keyspaces with those in a `sync` keyspace. Also measures whether an
+//! unresponsive backup delays writes.
 
 use crate::Plan;
 use crate::load::Load;
@@ -38,7 +38,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Compares the latency in one mode with that in `sync`, which comes first in each round.
+/// Compares the latency of the mode at index `place` with the latency of `sync`, which is at index 0 in each round.
 fn latency(rounds: &[Vec<Load>], place: usize) -> Row {
     let p50 = |place: usize| median(rounds.iter().map(|loads| loads[place].p50_us).collect());
     let ratio = median(

@@ -11,7 +11,7 @@ pub(crate) fn resident_mib() -> Result<f64> {
     Ok(kib.context("/proc/self/status has no VmRSS")? / 1024.0)
 }
 
-/// Returns the CPU time of all threads since the start, in seconds.
+/// Returns the CPU time that all threads have used since the process started, in seconds.
 pub(crate) fn cpu_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9

@@ -17,7 +17,7 @@ pub(crate) struct Row {
     pub(crate) measured: f64,
     pub(crate) unit: String,
     pub(crate) bar: Option<Bar>,
-    /// Details for humans.
+    /// Human-readable details.
     pub(crate) detail: String,
 }
 

@@ -1,4 +1,5 @@
-//! `fulcrum-router` for the tests of this package. It is an example because cargo builds examples before it runs tests.
+//! `fulcrum-router` for the tests of this package. It is a Cargo example target because Cargo builds examples before it
+//! runs tests.
 
 use std::process::ExitCode;
 

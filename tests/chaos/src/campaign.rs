@@ -21,8 +21,8 @@ const ALL_PASSED: u8 = 0;
 const NOT_ALL_PASSED: u8 = 1;
 const INTERRUPTED: u8 = 130;
 
-/// Cleans up after killed commands and decides how members are connected. This must happen before the isolation in
-/// [`enclosure`].
+/// Cleans up after killed invocations of the chaos tool and decides how members are connected. Call it before entering
+/// the namespaces of [`enclosure`].
 ///
 /// # Errors
 /// Namespaces were requested but cannot be used.
@@ -103,7 +103,7 @@ pub async fn all(options: &Options, site: &Site) -> Result<u8> {
             break;
         }
     }
-    // An interrupted start can leave resources that no object owns.
+    // An interrupted cluster start can leave resources behind that no backend object owns, so remove them here.
     site.sweep(options).await?;
     if summaries.is_empty() && code == ALL_PASSED {
         bail!("no scenario was run; skipped: {}", skipped.join(", "));

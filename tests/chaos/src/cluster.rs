@@ -88,8 +88,8 @@ impl Cluster {
         connect(self.backend.routers().get(..1).unwrap_or_default(), deadline).await
     }
 
-    /// Waits until all replicas of these keyspaces are in sync and have applied the same entries. With `extents`, all
-    /// loss certificates must also have a known extent.
+    /// Waits until all replicas of these keyspaces are in sync and have applied the same entries. If `extents` is true,
+    /// every loss certificate must also state the full extent of its loss.
     ///
     /// # Errors
     /// The cluster is not healthy after `within`. The error names the first problem.

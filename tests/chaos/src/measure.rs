@@ -1,4 +1,4 @@
-//! Measures the time to the first acknowledged write after a fault, pauses, availability and failures.
+//! Measures availability, failures, pauses in writes, and the time from a fault to the first acknowledged write.
 
 use crate::backend::Member;
 use crate::faults::InjectedFault;
@@ -23,7 +23,7 @@ impl Share {
         self.succeeded += u64::from(succeeded);
     }
 
-    /// Adds the numbers of another share.
+    /// Returns the sum of this share and `other`.
     #[must_use]
     pub fn and(self, other: Share) -> Share {
         Share {
@@ -44,7 +44,7 @@ impl Share {
 pub struct Availability {
     /// Reads of groups whose primary had a fault.
     pub hit_reads: Share,
-    /// Writes to these groups.
+    /// Writes to groups whose primary had a fault.
     pub hit_writes: Share,
     /// Reads of the other groups.
     pub other_reads: Share,
@@ -79,17 +79,17 @@ impl Availability {
 pub struct Measurements {
     /// Number of operations of probes and clients.
     pub operations: u64,
-    /// Time from a fault to the first acknowledged write, in milliseconds. One entry for each group whose primary could
-    /// not continue.
+    /// Time from a fault to the first acknowledged write, in milliseconds. Has one entry for each group whose primary
+    /// the fault took out of service.
     pub first_acks_ms: Vec<u64>,
     /// Groups without any acknowledged write after a fault.
     pub never_again: Vec<u64>,
-    /// Longest time without an acknowledged write in some group, in milliseconds.
+    /// Longest time that any one group went without an acknowledged write, in milliseconds.
     pub longest_pause_ms: u64,
-    /// The group with this pause.
+    /// The group with the longest pause.
     #[serde(default)]
     pub paused_group: u64,
-    /// Start of this pause, in milliseconds after the start of the load.
+    /// Start of the longest pause, in milliseconds after the start of the load.
     #[serde(default)]
     pub paused_at_ms: u64,
     /// Availability after the first fault.
@@ -151,7 +151,7 @@ fn is_ack(sample: &Sample) -> bool {
     sample.kind == OperationKind::Write && sample.error.is_none()
 }
 
-/// Milliseconds from a fault to the first write that another node acknowledged.
+/// Returns the milliseconds from a fault to the first write acknowledged by a node other than the fault's target.
 fn first_ack(samples: &[Sample], injected: &InjectedFault, group: GroupId) -> Option<u64> {
     let by_another = |sample: &&Sample| sample.replica.map(Member::Node) != Some(injected.member);
     let acks = samples.iter().filter(|sample| is_ack(sample) && sample.group == group);
@@ -159,7 +159,7 @@ fn first_ack(samples: &[Sample], injected: &InjectedFault, group: GroupId) -> Op
     after.map(|sample| millis(sample.ended - injected.at)).min()
 }
 
-/// A time in which a group acknowledged no write.
+/// An interval in which a group acknowledged no write.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Pause {
     length: u64,
@@ -167,7 +167,7 @@ struct Pause {
     group: GroupId,
 }
 
-/// Returns the longest pause of all groups to which clients wrote.
+/// Returns the longest pause among all groups that clients wrote to.
 fn longest_pause(samples: &[Sample], from: u64, to: u64) -> Pause {
     let mut acks: BTreeMap<GroupId, Vec<u64>> = BTreeMap::new();
     for sample in samples.iter().filter(|sample| sample.kind == OperationKind::Write) {

@@ -1,8 +1,8 @@
 //! Reports: one line per run, a table at the end, and files with the same content.
 //!
 //! Each scenario has a file with its latest series of runs. The table is built from all these files, so scenarios can
-//! be run one after another. A failed run keeps its histories, the logs of all members, and the command that repeats
-//! it.
+//! be run in separate invocations. For a failed run, the tool saves the histories, the logs of all members, and the
+//! command that repeats the run.
 
 use crate::args::Options;
 use crate::measure::{Availability, Share};
@@ -45,9 +45,9 @@ pub struct Summary {
     pub failovers: u64,
     /// Median time from a fault to the first acknowledged write, for the groups whose primary had the fault.
     pub failover_p50_ms: Option<u64>,
-    /// The longest such time.
+    /// Longest time from a fault to the first acknowledged write, for the groups whose primary had the fault.
     pub failover_worst_ms: Option<u64>,
-    /// The longest time without an acknowledged write in all runs.
+    /// Longest time without an acknowledged write in any run, in milliseconds.
     pub pause_worst_ms: u64,
     /// Availability after the first fault.
     pub availability: Availability,
@@ -55,11 +55,11 @@ pub struct Summary {
     pub violations: usize,
     /// Number of missed requirements.
     pub missed: usize,
-    /// Number of acknowledged writes that keyspaces lost, except `async` ones.
+    /// Number of acknowledged writes lost in keyspaces other than `async` ones.
     pub lost_sync: usize,
     /// Number of acknowledged writes that `async` keyspaces lost.
     pub lost_async: usize,
-    /// Longest time after the load until no transaction was in doubt.
+    /// Longest time from the end of the load until no transaction was in doubt, in milliseconds.
     pub certain_worst_ms: u64,
 }
 
@@ -98,7 +98,7 @@ impl Series {
 /// The directory of the reports.
 pub struct ReportDirectory {
     folder: PathBuf,
-    /// The options that repeat a run in the same way.
+    /// The command line flags needed to repeat a run.
     flags: String,
 }
 

@@ -24,15 +24,16 @@ const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
 const STATEMENTS: u64 = 2;
 const APPENDERS: u64 = 3;
-/// Number of the first client that uses only the first router. All other clients have lower numbers.
+/// Lowest number of the clients that use only the first router. All other clients have lower numbers.
 const FIRST_ROUTER_CLIENTS: u64 = 100;
-/// Minimum number of operations. The load continues until it is reached, because a short history proves little.
+/// Minimum number of operations per run. The load continues until it reaches this number, because a short history
+/// proves little.
 pub const OPERATIONS: u64 = 5_000;
-/// Maximum time by which the load is extended.
+/// Maximum extra time that the load runs to reach `OPERATIONS`.
 const LONGER_AT_MOST: Duration = Duration::from_secs(30);
 const LED_WITHIN: Duration = Duration::from_secs(30);
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
-/// Maximum time after the removal of all faults for which transactions may be in doubt.
+/// How long transactions may stay in doubt after all faults are removed.
 const DOUBT_AT_MOST: Duration = Duration::from_secs(5);
 /// Client ids of the final reads. They are greater than the ids of all clients of the load.
 const LAST_TELLER: ClientId = ClientId(1_000_000);
@@ -47,11 +48,11 @@ pub struct RunResult {
     pub invalid: Option<String>,
     /// The results of all checks.
     pub checks: Vec<Check>,
-    /// Requirements of the scenario that were missed.
+    /// Requirements of the scenario that the run did not meet.
     pub missed: Vec<String>,
     /// The measurements.
     pub measured: Measurements,
-    /// Number of acknowledged writes that keyspaces lost, except `async` ones.
+    /// Number of acknowledged writes lost in keyspaces other than `async` ones.
     pub lost_sync: usize,
     /// Number of acknowledged writes that `async` keyspaces lost.
     pub lost_async: usize,
@@ -107,7 +108,7 @@ impl RunResult {
     }
 }
 
-/// Data of a run for debugging.
+/// Debugging data of a run.
 pub struct Evidence {
     /// The histories by keyspace, with one operation per line.
     pub histories: BTreeMap<String, String>,
@@ -294,7 +295,8 @@ impl LoadClients {
         Ok(load)
     }
 
-    /// The other clients leave a router that does not answer in time, so they rarely receive its errors.
+    /// Adds clients that use only the first router. The other clients switch away from a router that does not answer in
+    /// time, so they rarely receive its errors.
     async fn add_clients_of_first_router(
         &mut self,
         cluster: &Cluster,
@@ -534,7 +536,8 @@ fn missed_first_ack(measured: &Measurements, bar: Duration) -> Option<String> {
     (*worst > limit).then(|| format!("first acknowledged write after {worst} ms, limit {limit} ms"))
 }
 
-/// The groups must acknowledge nothing while the links are blocked, and must recover within 5 s afterwards.
+/// Checks that `raft` groups acknowledge nothing while the links are blocked, and recover within 5 s afterwards.
+/// Returns the missed requirement, if any.
 fn missed_stall(measured: &Measurements) -> Option<String> {
     let early = measured
         .first_acks_ms

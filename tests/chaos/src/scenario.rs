@@ -21,7 +21,7 @@ pub struct Event {
     pub at: Duration,
     /// The fault.
     pub fault: Fault,
-    /// The members that get the fault.
+    /// The cluster members into which the fault is injected.
     pub target: FaultTarget,
     /// How long it lasts. `None` means until the end of the load.
     pub lasts: Option<Duration>,

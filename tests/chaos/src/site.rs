@@ -21,10 +21,10 @@ pub enum Site {
 }
 
 impl Site {
-    /// Finds the Docker engine, and removes the clusters that killed commands have left in it.
+    /// Finds the Docker engine, and removes the clusters that killed invocations of the chaos tool left behind.
     ///
     /// # Errors
-    /// There is no engine, or the remains cannot be removed.
+    /// There is no Docker engine, or the leftover clusters cannot be removed.
     pub async fn containers(options: &Options) -> Result<Self> {
         let site = Site::Docker(docker::Engine::find().await?);
         site.sweep(options).await?;
@@ -41,8 +41,8 @@ impl Site {
         }
     }
 
-    /// Removes what killed commands have left. For processes, this happens earlier, before the command enters its
-    /// namespaces.
+    /// Removes what killed invocations of the chaos tool left behind. The process backend does this earlier, before the
+    /// tool enters its namespaces.
     ///
     /// # Errors
     /// Something cannot be removed.

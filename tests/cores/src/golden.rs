@@ -1,8 +1,8 @@
 //! Golden scripts: text files with the commands of one scenario each, and their expected output.
 //!
-//! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends it.
-//! `UPDATE_GOLDEN=1` rewrites the output. Review the difference before you commit it. Each core defines its own
-//! commands by [`Script`].
+//! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends the block.
+//! `UPDATE_GOLDEN=1` rewrites the expected output. Review the diff before you commit it. Each core defines its own
+//! commands by implementing [`Script`].
 
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};

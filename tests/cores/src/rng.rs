@@ -23,7 +23,7 @@ impl Rng {
         self.next() % n.max(1)
     }
 
-    /// Returns true with a probability of `percent`.
+    /// Returns true in `percent` percent of the calls, on average.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }

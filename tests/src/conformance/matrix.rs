@@ -1,4 +1,4 @@
-//! The matrix as text in 80 columns and as JSON.
+//! Formats the conformance matrix as 80-column text and as JSON.
 
 use super::properties::{Cell, PROPERTIES};
 use fulcrum_types::Mode;

@@ -1,8 +1,8 @@
 //! Conformance suite: a matrix of replication modes and properties.
 //!
-//! If a mode promises a property, seeds of the simulation check it ([`properties`]). If it does not, a scenario shows
-//! the anomaly ([`scenarios`]). A scenario that fails to show its anomaly fails the suite, because then the missing
-//! guarantee is not understood. `docs/conformance.md` explains the [`matrix`].
+//! If a mode promises a property, simulation runs with many seeds check the property ([`properties`]). Otherwise, a
+//! scenario demonstrates the anomaly ([`scenarios`]). A scenario that does not show its anomaly fails the suite,
+//! because then the missing guarantee is not understood. `docs/conformance.md` explains the [`matrix`].
 //!
 //! `cargo xtask conformance` runs the suite.
 

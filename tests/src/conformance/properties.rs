@@ -1,6 +1,6 @@
 //! The properties, and how each mode is checked for them.
 //!
-//! - *Checkers.* Seeds of the simulation run with random faults. The property fails if one of its checks fails.
+//! - *Checkers.* The simulation runs with random faults, once per seed. The property fails if one of its checks fails.
 //! - *Scenario.* The scenario of the property runs with every seed, and must not show its anomaly.
 
 use super::scenarios::{self, Scenario};
@@ -18,13 +18,13 @@ const ASYNC: &[Mode] = &[Mode::Async];
 const SYNC: &[Mode] = &[Mode::Sync];
 const RAFT: &[Mode] = &[Mode::Raft];
 const STRICT: &[Mode] = &[Mode::Sync, Mode::Raft, Mode::Paxos];
-/// The metadata store decides elections.
+/// The modes in which the metadata store decides elections.
 const BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
 const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
 /// How a promised property is checked.
 enum Proof {
-    /// Checks of the simulation, by the start of their names.
+    /// The simulation checks whose names start with one of these prefixes.
     Checkers(&'static [&'static str]),
     /// As [`Proof::Checkers`], in the simulation with transactions.
     TransactionCheckers(&'static [&'static str]),
@@ -138,7 +138,7 @@ pub static PROPERTIES: [Property; 17] = [
 /// A cell of the matrix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cell {
-    /// The mode kept the property with this many seeds.
+    /// The property held in this mode for every seed.
     Holds {
         /// Number of seeds.
         seeds: u64,
@@ -148,7 +148,7 @@ pub enum Cell {
         /// The id of the scenario.
         scenario: &'static str,
     },
-    /// The mode broke the property, or the scenario did not show its anomaly.
+    /// The mode violated the property, or the scenario did not show its anomaly.
     Failed {
         /// What happened, and the command that repeats it.
         reason: String,
@@ -189,7 +189,7 @@ fn failed(reason: String) -> Cell {
     Cell::Failed { reason }
 }
 
-/// Returns a reason without the state of the cluster, which follows in further lines.
+/// Returns the first line of a failure reason. The remaining lines describe the cluster state.
 fn first_line(reason: &str) -> &str {
     reason.lines().next().unwrap_or_default()
 }
@@ -224,8 +224,8 @@ impl Simulation {
         results
     }
 
-    /// Returns the cell of a property with these checks. A failure that belongs to no property counts for all of them,
-    /// because the run ended before its other checks.
+    /// Returns the matrix cell for the property that `checks` verify. A failure that matches no property fails every
+    /// property, because the run ended before its other checks.
     fn cell(&self, checks: &[&str]) -> Cell {
         fn is_of(checks: &[&str], failure: &RunFailure) -> bool {
             checks.iter().any(|check| failure.property.starts_with(*check))

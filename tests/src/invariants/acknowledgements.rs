@@ -1,7 +1,7 @@
 //! In `async` groups, two primaries never acknowledge writes at the same time.
 //!
 //! A primary acknowledges only while its lease is valid, and the lease ends before the next primary can take over.
-//! Responses must therefore leave in the order of their epochs.
+//! Acknowledgements must therefore be sent in epoch order.
 
 use fulcrum_types::{Epoch, GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ pub struct Acknowledgements {
 }
 
 impl Acknowledgements {
-    /// Checks an acknowledgement when it leaves its node.
+    /// Checks an acknowledgement at the moment its node sends it.
     ///
     /// # Errors
     /// Another node has already acknowledged a write in a later epoch.

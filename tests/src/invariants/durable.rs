@@ -1,4 +1,4 @@
-//! Every node that a receipt names has the write on disk when the response leaves.
+//! Every node that a receipt names has the write on disk when the response is sent.
 
 use crate::sim::inspect::holds;
 use fulcrum_shard_node::storage::MemoryDisk;

@@ -21,7 +21,7 @@ pub mod primaries;
 pub mod records;
 pub mod voting;
 
-/// The observations that the invariants need.
+/// The observations from which the invariants are checked.
 #[derive(Debug, Default)]
 pub struct InvariantChecker {
     /// The primary of each epoch.

@@ -23,7 +23,7 @@ struct TransactionObservations {
     reported: Option<bool>,
 }
 
-/// The transactions over several groups that clients have sent.
+/// The multi-group transactions that clients have sent.
 #[derive(Debug, Default)]
 pub struct Records {
     known: BTreeMap<TransactionId, TransactionObservations>,
@@ -68,8 +68,8 @@ impl Records {
         self.reused.insert(id);
     }
 
-    /// Checks a verdict that the group no longer lists as unresolved. If the group is the home of a commit, all other
-    /// groups must have resolved it.
+    /// Checks a transaction that the group no longer lists as unresolved. If the group is the home group and has
+    /// committed the transaction, all other participants must have resolved it.
     ///
     /// # Errors
     /// A group has not resolved the commit.
@@ -80,7 +80,8 @@ impl Records {
         if !known.verdicts.get(&group).is_some_and(commits) {
             return Ok(());
         }
-        // A participant deletes its record after 30 s. The check therefore also accepts a prepare that it saw earlier.
+        // A participant deletes its record after 30 s. A participant without a verdict therefore passes if it was seen
+        // with the transaction prepared and no longer holds the prepare.
         let holds = |other: &GroupId| {
             self.newest
                 .get(other)
@@ -120,7 +121,7 @@ impl Records {
         self.known.get(&id).is_some_and(|known| known.prepared.contains(&group))
     }
 
-    /// Stores the prepared transactions of a replica with this applied index.
+    /// Records the transactions that a replica reports as prepared at applied index `applied`.
     pub fn shows(&mut self, group: GroupId, applied: Index, prepared: &BTreeSet<TransactionId>) {
         for id in prepared {
             if let Some(known) = self.known.get_mut(id) {

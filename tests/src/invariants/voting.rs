@@ -3,8 +3,8 @@
 //! - A replica votes for one candidate per epoch, and the vote is durable before it leaves the node (rule 1).
 //! - A new primary commits inherited entries only together with its own no-op (rule 3).
 //! - A primary that has stopped leading an epoch never leads it again (rule 4).
-//! - A version belongs to one configuration. Within an epoch, successive configurations differ by one voter. The next
-//!   change waits until the no-op that followed the previous change is committed (rules 5 and 6).
+//! - Each configuration version identifies one configuration. Within an epoch, successive configurations differ by one
+//!   voter. The next change waits until the no-op that followed the previous change is committed (rules 5 and 6).
 
 use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
 use fulcrum_replication::Status;
@@ -37,7 +37,7 @@ struct PrimaryObservation {
 }
 
 impl Voting {
-    /// Checks a vote that leaves a node. `on_disk` is the last vote on the disk of the node. A candidate votes for
+    /// Checks a vote that a node sends. `on_disk` is the last vote on the disk of the node. A candidate votes for
     /// itself when it requests votes.
     ///
     /// # Errors
@@ -64,8 +64,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Checks the status of a replica after an iteration of its event loop. Returns what the group has done, if the
-    /// configuration is new.
+    /// Checks the status of a replica after an iteration of its event loop. If the configuration is new, returns the
+    /// event that created it: an election or a change of voters.
     ///
     /// # Errors
     /// The rule that the group breaks.

@@ -1,8 +1,8 @@
 //! Simulated clients.
 //!
-//! A client process has an id for idempotency keys and a few lanes. Each lane is one session that runs one operation at
-//! a time. It retries the operation with the same key and logs the responses. A lane is a pure state machine. The
-//! simulated world delivers its requests, responses and timeouts.
+//! A client process has an id for idempotency keys and a few lanes. A lane is a session that runs one operation at a
+//! time. The lane retries the operation with the same idempotency key and logs the responses. A lane is a pure state
+//! machine. The simulated world delivers its requests, responses and timeouts.
 
 use super::plan::{GroupPlan, Load};
 use super::rng::Rng;
@@ -23,9 +23,9 @@ use std::time::Duration;
 pub struct Process {
     /// The client id in idempotency keys.
     pub id: ClientId,
-    /// When a server issued this id.
+    /// The time at which a server issued the client id.
     pub issued_at_ms: u64,
-    /// How far the time of issued ids is ahead of true time.
+    /// Offset by which the issue time of new client ids is ahead of true time.
     pub ids_ahead_ms: u64,
     /// Whether the process sends idempotency keys.
     pub careful: bool,
@@ -70,7 +70,7 @@ impl Process {
         }
     }
 
-    /// Replaces an id that became too old by a new one.
+    /// Replaces an expired client id with a new one.
     fn renew(&mut self, now: Time) {
         self.id = ClientId(self.id.0 + 1_000);
         self.issued_at_ms = WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms;
@@ -104,7 +104,7 @@ pub struct Attempt {
     pub gives_up: Time,
 }
 
-/// What a response tells about the position of the operation.
+/// What a response reveals about the operation's log position.
 enum ResponsePosition {
     Nothing,
     /// The operation's own receipt.
@@ -125,16 +125,16 @@ pub enum LaneAction {
 /// Numbers of operations by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// With a response.
+    /// Operations that succeeded.
     pub ok: u64,
-    /// Certainly without effect.
+    /// Operations that failed and certainly had no effect.
     pub failed: u64,
-    /// With an unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
 }
 
 impl Tally {
-    /// Adds the numbers of several clients.
+    /// Sums the tallies of several clients.
     #[must_use]
     pub fn sum(all: impl Iterator<Item = Tally>) -> Tally {
         all.fold(Tally::default(), |sum, one| Tally {
@@ -262,8 +262,8 @@ impl Lane {
             let new = ValueId::of(&value);
             (Mutation::Put { value, ttl: None }, Some(new))
         };
-        // Without an idempotency key, the outcome of a conditional write can stay unknown. The checker cannot decide
-        // histories with many of these.
+        // Processes without idempotency keys write unconditionally. The outcome of their conditional writes could stay
+        // unknown, and the checker cannot decide histories with many such writes.
         let (condition, call) = match new {
             Some(new) if !careful => (Condition::None, Call::Put(new)),
             new => self.conditional(&key, new),
@@ -398,7 +398,7 @@ impl Lane {
         self.awaited == Some(attempt)
     }
 
-    /// Handles an attempt without a response in time.
+    /// Handles the timeout of an attempt.
     pub fn silence(&mut self, now: Time, process: &mut Process) -> LaneAction {
         self.awaited = None;
         let Some(open) = &mut self.open else {
@@ -516,15 +516,16 @@ impl Lane {
         self.again(now, now + backoff, process)
     }
 
-    /// Schedules another attempt. Ends the operation if its time is up, or if a repetition could apply a write twice.
+    /// Schedules another attempt. Ends the operation instead if its deadline is reached, or if a retry could apply a
+    /// write twice.
     fn again(&mut self, now: Time, at: Time, process: &mut Process) -> LaneAction {
         let Some(open) = &self.open else {
             return LaneAction::Done(Outcome::Unknown);
         };
         let write = matches!(open.operation, Operation::Write(_));
         let unsafe_to_repeat = write && open.ambiguous && open.key.is_none();
-        // Writes with an unknown outcome continue for another 30 s, because the checker can decide more with fewer
-        // unknown outcomes.
+        // The lane retries a write with an unknown outcome for another 30 s. Fewer unknown outcomes let the checker
+        // decide more histories.
         let until = if write && open.ambiguous {
             open.until + 30 * SEC
         } else {

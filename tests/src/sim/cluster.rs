@@ -1,4 +1,4 @@
-//! Queries about the state of the whole cluster, and the loss of disks.
+//! Queries the state of the whole cluster and simulates disk loss.
 
 use super::host::Host;
 use super::inspect::{Inspection, hard_state};
@@ -56,8 +56,8 @@ impl World {
         let configuration = self.newest_configuration(group);
         let led = configuration.primary.and_then(|node| self.status(group, node));
         let ready = led.is_some_and(|s| s.role == Role::Primary && s.ready && s.version == configuration.version);
-        // In a voting group, the last change of the voters survives the primary only if the other voters know the
-        // change.
+        // In a voting group, the last change of voters survives a failure of the primary only if the other voters know
+        // the change.
         let mut replicas = configuration
             .replicas
             .iter()
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Returns whether the node's disk may be lost without losing acknowledged writes. In each of its groups, another
-    /// in-sync replica must have the data that the configuration lists. Voting groups need more, see
+    /// in-sync replica must have the data that the configuration lists. Voting groups have a stricter condition, see
     /// [`World::survives_loss_of_a_voter`].
     pub(super) fn may_be_wiped(&self, node: NodeId) -> bool {
         self.groups_on(node).into_iter().all(|group| {
@@ -174,17 +174,16 @@ impl World {
         self.is_sure(member.node) && !is_reverted && self.data_on_disk(group, member.node) == Some(member.data)
     }
 
-    /// Returns whether the data on a node's disk is certain. If not every write is synced, this requires that the node
-    /// runs and last lost power more than 5 s ago.
+    /// Returns whether the data on a node's disk can be trusted. If not every write is synced, the node must be running
+    /// and must not have lost power in the last 5 s.
     fn is_sure(&self, node: NodeId) -> bool {
         let host = &self.hosts[&node];
         let settled = host.off_at.is_none_or(|off| self.now > off + 5 * SEC);
         self.plan.fsync == Fsync::Always || (host.node.is_some() && settled)
     }
 
-    /// A machine crashes and loses its disk. It restarts with an empty disk or an older copy.
-    /// Its requests to the metadata store that have not arrived yet are lost, too. Otherwise they could still remove
-    /// the only replicas that have the data.
+    /// Crashes a machine and wipes its disk. The machine restarts with an empty disk or an older copy. Its in-flight
+    /// requests to the metadata store are dropped, because they could remove the only replicas that have the data.
     pub fn wipe_now(&mut self, node: NodeId, lasts: Time) {
         self.note_crash_points(node);
         let now = self.now;
@@ -242,7 +241,7 @@ impl World {
 }
 
 impl Host {
-    /// Returns whether requests of this incarnation are void, because its disk was lost.
+    /// Returns whether the requests of incarnation `boot` must be dropped because its disk was lost.
     #[must_use]
     pub fn is_void(&self, boot: fulcrum_types::BootId) -> bool {
         self.wiped_in.is_some_and(|last| boot <= last)

@@ -1,8 +1,8 @@
 //! Coalesced writes. Like a router, the simulation combines several writes of a group into one request.
 //!
 //! A router combines the writes of one client. Here, the writes come from different clients, which is a harder test for
-//! the node. If the node rejects the combined request, the writes are sent separately where a router would do so. Only
-//! some plans use this, so that the regression seeds still reproduce their bugs.
+//! the node. If the node rejects the coalesced request, the simulation resends the writes separately whenever a router
+//! would. Only some plans coalesce writes, so that the regression seeds still reproduce their bugs.
 
 use super::host::Caller;
 use super::time::MS;
@@ -21,7 +21,7 @@ type GatheredWrite = (Caller, GroupRequest);
 /// The coalesced writes at a machine.
 #[derive(Debug, Default)]
 pub struct CoalescedWrites {
-    /// Writes that wait for others.
+    /// Writes buffered per group, to be submitted as one coalesced request.
     gathering: BTreeMap<GroupId, Vec<GatheredWrite>>,
     /// Requests that the node is processing.
     handed_in: BTreeMap<u64, Vec<GatheredWrite>>,
@@ -29,7 +29,7 @@ pub struct CoalescedWrites {
 }
 
 impl CoalescedWrites {
-    /// Returns whether a call belongs to this request, which waits for its response.
+    /// Returns whether the in-flight request `coalesced` contains the group call `call`.
     #[must_use]
     pub fn holds(&self, coalesced: u64, call: u64) -> bool {
         let asked = self.handed_in.get(&coalesced);
@@ -51,8 +51,8 @@ fn key(request: &GroupRequest) -> Option<&bytes::Bytes> {
 }
 
 impl World {
-    /// Handles a request that reached a running node. If the plan has coalesced writes, a write waits up to 20 ms for
-    /// others.
+    /// Handles a request that reached a running node. If the plan enables coalescing, a write is buffered for up to 20
+    /// ms so that later writes can join it.
     pub(super) fn hand_in(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
         if !self.plan.coalesces_writes || single_write(&request).is_none() {
             return self.submit_alone(to, caller, request);
@@ -111,7 +111,8 @@ impl World {
         self.deliver(to, Event::Request { id, request });
     }
 
-    /// Handles the response to a coalesced request. Each write is answered or sent separately.
+    /// Handles the response to a coalesced request. Replies to the caller of each write, or resubmits the writes
+    /// separately.
     pub(super) fn answer_coalesced(&mut self, node: NodeId, number: u64, result: Result<Answered, RequestError>) {
         let Some(host) = self.hosts.get_mut(&node) else { return };
         let asked = host.coalesced.handed_in.remove(&number).unwrap_or_default();

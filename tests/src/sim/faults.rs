@@ -9,9 +9,10 @@ pub enum Fault {
     Crash,
     /// All nodes crash at once.
     CrashAll,
-    /// A node crashes and loses its disk. This happens only if the mode survives it.
+    /// A node crashes and loses its disk. The simulation injects this fault only if the replication mode tolerates the
+    /// loss.
     Wipe,
-    /// A node stops for a while (`SIGSTOP`). All messages reach it when it continues.
+    /// A node is paused, as by `SIGSTOP`. The node receives all queued messages when it resumes.
     Pause,
     /// A node is partitioned from the others, and in some cases from its clients.
     Isolate,
@@ -35,10 +36,11 @@ pub enum Fault {
     MetadataOutage,
     /// One node cannot reach the metadata store.
     MetadataPartition,
-    /// An operator requests a hand-over from a primary.
+    /// An operator asks a primary to hand over its role.
     HandOver,
-    /// A node receives a request to stop. It hands over, leaves the in-sync sets, stops and restarts later. It is not
-    /// in [`Fault::ALL`], so that existing seeds produce the same runs. See [`super::plan::Plan::drains`].
+    /// A node is asked to stop. It hands over its primaries, leaves the in-sync sets, stops and restarts later.
+    /// [`Fault::ALL`] omits this fault, so that existing seeds produce the same runs. See
+    /// [`super::plan::Plan::drains`].
     Drain,
 }
 

@@ -1,4 +1,4 @@
-//! Checks at the end of a run that values with a time to live expire, although no client writes any more.
+//! Checks at the end of a run that values with a time to live expire even when no client writes.
 //!
 //! These values have their own keys, one in each group. The history checkers ignore these keys, because they do not
 //! know about expiry.
@@ -19,7 +19,7 @@ const TIME_TO_LIVE: Duration = Duration::from_millis(200);
 const GONE_WITHIN: Time = 3 * SEC;
 const PROPERTY: &str = "time to live (expiry without writes)";
 
-/// Returns the history without these keys.
+/// Returns the history without the operations on the time-to-live keys.
 pub(super) fn without(history: &History) -> History {
     let judged = history.operations().iter();
     judged

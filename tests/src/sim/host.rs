@@ -12,7 +12,7 @@ use fulcrum_types::{BootId, DataId, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// The caller that waits for the response to a request, and the attempt.
+/// Identifies the caller and the attempt that wait for the response to a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Caller {
     /// A session or a watch.
@@ -28,7 +28,7 @@ pub enum Caller {
     Coalesced(u64),
 }
 
-/// A lane and its attempt. Watches have the numbers after the lanes.
+/// Identifies one attempt of a lane or a watch. Watches are numbered after the lanes.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneAttempt {
     /// The lane.
@@ -70,7 +70,7 @@ pub struct Host {
     pub stalled_until: Time,
     /// Factor by which syncs are slower.
     pub slow: u64,
-    /// The batch that the disk is writing, and when this began.
+    /// The batch that the disk is writing, and the start time of the write.
     pub at_disk: Option<(BatchId, Time)>,
     /// When the machine last lost power.
     pub off_at: Option<Time>,
@@ -168,14 +168,14 @@ impl Host {
     /// the rollback.
     pub fn lose_disk(&mut self, at: Time) {
         let version = self.disk_version;
-        // The copy may contain a version that the metadata store did not have yet.
+        // The copy's disk version may be one higher than the version that the metadata store had at that time.
         let older = self
             .copy
             .take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
         self.disk = older.map_or_else(MemoryDisk::new, |(disk, _)| disk);
     }
 
-    /// Loses power. Of the unsynced batches, the oldest `survivors` are still on disk.
+    /// Simulates a power loss. Only the oldest `survivors` unsynced batches remain on disk.
     pub fn lose_power(&mut self, survivors: usize) {
         self.node = None;
         self.disk.crash(survivors);

@@ -1,4 +1,4 @@
-//! Reads a machine's disk like a node that starts after a loss of power. Unsynced data does not count.
+//! Reads a machine's disk as a node would after a power loss. Unsynced data is ignored.
 
 use bytes::Bytes;
 use fulcrum_checker::SurvivingLog;

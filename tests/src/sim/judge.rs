@@ -13,8 +13,8 @@ use fulcrum_checker::{
 use fulcrum_types::{GroupId, NodeId, StalenessBasis};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The property name reported if the checker cannot decide a history. This counts as a failure, but no violation is
-/// known.
+/// The property name that a run reports if the checker cannot decide a history. The run counts as failed, although no
+/// violation is known.
 pub const UNDECIDED: &str = "linearizability (undecided)";
 
 /// The result of a run, after all faults have ended.
@@ -29,7 +29,7 @@ pub struct Evidence<'a> {
     pub disks: BTreeMap<(GroupId, NodeId), Inspection>,
     /// The primary of each group.
     pub primaries: BTreeMap<GroupId, NodeId>,
-    /// Groups in which a replica lost its disk, so that data may exist nowhere else.
+    /// Groups in which a replica lost its disk, which may have held the only copy of some data.
     pub wiped: BTreeSet<GroupId>,
 }
 
@@ -44,7 +44,7 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
     let logs: BTreeMap<GroupId, SurvivingLog> = (evidence.primaries.iter())
         .filter_map(|(group, node)| Some((*group, disks.get(&(*group, *node))?.surviving_log())))
         .collect();
-    // If clock rates differ by more than the limit, leases guarantee nothing. Reads that depend on them are not
+    // If clock rates differ by more than the drift limit, leases guarantee nothing. Reads that depend on leases are not
     // checked.
     let beyond = plan.profile == Profile::BeyondBound;
     let leaseless = beyond.then(|| {
@@ -118,8 +118,8 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     let mut certificates = Certificates::default();
     for ((group, _), disk) in disks {
         for (taken_by, at) in &disk.diverged {
-            // The history that replaced these entries may itself have been lost, and the surviving history may contain
-            // them.
+            // The history that replaced these entries may itself have been lost. The surviving history may then still
+            // contain the entries.
             let final_word = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
             let survived = logs.get(group).is_some_and(|log| log.contains(*at));
             if final_word || !survived {
@@ -142,9 +142,9 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     Ok(report.lost.len() as u64)
 }
 
-/// Returns whether the position of the violating read survived. A staleness bound refers to the history of the replica
-/// that answered. In `async` that history may be lost later, so a write missing from that history does not violate the
-/// bound.
+/// Returns whether the surviving log contains the position of the violating read. A staleness bound refers to the
+/// history of the replica that answered. In `async`, a failover can later discard that history. A write missing from a
+/// discarded history does not violate the bound.
 fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, SurvivingLog>) -> bool {
     let read = violation
         .operations

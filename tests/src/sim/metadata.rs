@@ -22,7 +22,7 @@ pub struct Change {
     pub after: GroupConfiguration,
 }
 
-/// What happens to a request. It is determined when the request is sent.
+/// The delivery outcome of a request, chosen when the request is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestDelivery {
     /// When the request reaches the store, if it does.
@@ -76,7 +76,7 @@ pub struct MetadataStore {
     pub manners: MetadataQuality,
     /// The end of an outage for all nodes.
     pub outage_until: Time,
-    /// Whether no node can reach the store, although all other faults have ended.
+    /// Whether the store is kept unreachable after all other faults have ended.
     pub is_away: bool,
     configurations: BTreeMap<GroupId, GroupConfiguration>,
 }
@@ -134,8 +134,8 @@ impl MetadataStore {
         })
     }
 
-    /// Determines what happens to a request. `reaches`: the node can send to the store. `hears`: it can receive from
-    /// the store.
+    /// Chooses the delivery outcome of a request. `reaches` is true if the node can send to the store. `hears` is true
+    /// if the node can receive from the store.
     pub fn passage(&mut self, now: Time, reaches: bool, hears: bool) -> RequestDelivery {
         let manners = self.manners;
         let gives_up = now + manners.timeout;
@@ -171,7 +171,7 @@ impl MetadataStore {
         }
     }
 
-    /// Returns when the watch event of a change arrives, once or twice.
+    /// Returns the arrival times of a change's watch event and of its duplicate, if any.
     pub fn watch_arrivals(&mut self, now: Time) -> (Time, Option<Time>) {
         let manners = self.manners;
         let first = now.max(self.outage_until) + self.rng.skewed(MS, manners.watch_max);

@@ -10,11 +10,11 @@ use fulcrum_types::{BootId, Fsync, GroupId, NodeId};
 /// The end of a fault.
 #[derive(Debug)]
 pub enum FaultEnd {
-    /// The links work again in these directions.
+    /// Restores these directed links.
     Mend(Vec<(Endpoint, Endpoint)>),
-    /// The network has its planned quality again.
+    /// Restores the network quality of the plan.
     Calm,
-    /// The disk has its planned speed again.
+    /// Restores the disk speed of the plan.
     Speed(NodeId),
 }
 
@@ -79,7 +79,7 @@ impl World {
     }
 
     fn crash(&mut self, node: NodeId, lasts: Time) {
-        // If not every write is synced, a crash can lose as much as the loss of a disk.
+        // If not every write is synced, a crash can be as harmful as a lost disk.
         let may = self.plan.fsync == Fsync::Always || self.may_be_wiped(node);
         if self.hosts[&node].node.is_none() || !may {
             return;
@@ -139,8 +139,8 @@ impl World {
             host.copy = Some((host.disk.survivor(), host.disk_version));
         }
         if self.nemesis.percent(50) {
-            // The machine reboots, so its monotonic clock starts again. The last readings of the previous incarnation
-            // may be far ahead of the new clock, or close enough to look current.
+            // The machine reboots, so its monotonic clock is reset. The last readings of the previous incarnation may
+            // be far ahead of the new clock, or close enough to look current.
             let behind = self.nemesis.skewed(0, 1_000 * SEC);
             host.clock.reboot(self.now, behind);
         }
@@ -166,7 +166,7 @@ impl World {
         self.wipe_now(node, lasts);
     }
 
-    /// Interrupts these directions of links and restores them later. In a quarter of the cases they are restored one by
+    /// Cuts the given directed links and restores them later. In a quarter of the cases, the links are restored one by
     /// one ("swizzle", as in FoundationDB).
     fn partition(&mut self, links: Vec<(Endpoint, Endpoint)>, lasts: Time) {
         for (from, to) in &links {
@@ -213,7 +213,8 @@ impl World {
         self.struck(Fault::Pause, || format!("{node} for {} ms", lasts / MS));
     }
 
-    /// Partitions a node from the other nodes. In some cases it also loses its clients or the metadata store.
+    /// Partitions a node from the other nodes. In some cases, the node is also partitioned from its clients or the
+    /// metadata store.
     pub fn isolate(&mut self, node: NodeId, lasts: Time) {
         self.struck(Fault::Isolate, || format!("{node} for {} ms", lasts / MS));
         let one = Endpoint::Node(node);
@@ -294,7 +295,7 @@ impl World {
         self.queue.at(self.now + lasts, SimulationEvent::Relief(FaultEnd::Calm));
     }
 
-    /// A disk completes no requests for a while.
+    /// Stalls a node's disk, which completes no requests for the duration `lasts`.
     pub fn stall_disk(&mut self, node: NodeId, lasts: Time) {
         let until = self.now + lasts;
         if let Some(host) = self.hosts.get_mut(&node) {
@@ -355,7 +356,7 @@ impl World {
         lasts.max(self.plan.safety.saturating_sub(self.now))
     }
 
-    /// No node can reach the metadata store for a while.
+    /// Makes the metadata store unreachable from all nodes for the duration `lasts`.
     pub fn metadata_outage(&mut self, lasts: Time) {
         self.metadata.outage_until = self.metadata.outage_until.max(self.now + lasts);
         self.struck(Fault::MetadataOutage, || format!("for {} ms", lasts / MS));

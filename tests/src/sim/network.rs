@@ -38,7 +38,7 @@ pub struct Quality {
     pub loss_ppm: u32,
     /// Duplicated messages per million.
     pub duplicate_ppm: u32,
-    /// Stragglers per million. They are delayed much longer than other messages.
+    /// Stragglers per million messages. A straggler is delayed much longer than other messages.
     pub straggler_ppm: u32,
     /// Minimum delay.
     pub delay_min: Time,
@@ -82,7 +82,7 @@ pub struct Network {
     rng: Rng,
     /// Current quality of the links.
     pub quality: Quality,
-    /// Number of interruptions for each direction of a link.
+    /// Number of active interruptions for each direction of a link.
     partitions: BTreeMap<(Endpoint, Endpoint), u32>,
     /// Latest arrival on each link, to keep the order of messages.
     latest: BTreeMap<(Endpoint, Endpoint), Time>,
@@ -100,7 +100,7 @@ impl Network {
         }
     }
 
-    /// Interrupts one direction of a link. Several interruptions add up, and each must be restored.
+    /// Interrupts one direction of a link. Interruptions are counted, and each must be ended separately.
     pub fn partition(&mut self, from: Endpoint, to: Endpoint) {
         *self.partitions.entry((from, to)).or_default() += 1;
     }

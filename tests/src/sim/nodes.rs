@@ -108,8 +108,8 @@ impl World {
         }
     }
 
-    /// Starts an iteration of the event loop, which handles all events in the inbox at one moment. Some iterations
-    /// stall before they end.
+    /// Starts an iteration of the event loop, which handles all events in the inbox at the same simulated time. Some
+    /// iterations stall before they end.
     pub(super) fn iterate(&mut self, node: NodeId, boot: BootId) {
         let Some(host) = self.hosts.get_mut(&node).filter(|h| h.is_running(boot)) else {
             return;
@@ -127,7 +127,7 @@ impl World {
             self.record
                 .event(self.now, &words(node, &event), || format!("{node} <- {event:?}"));
             running.handle(now, event);
-            // The real event loop also does this, but less often.
+            // The real event loop also releases outputs in the middle of an iteration, but less often.
             if number % 8 == 0 {
                 running.release(now, &mut outputs);
             }
@@ -160,8 +160,8 @@ impl World {
             return;
         };
         if let (Some(early), Some(running)) = (host.read_early.take(), &mut host.node) {
-            // The event loop can accept requests after it has read its clock. Their responses are checked against a new
-            // reading.
+            // The event loop can accept requests after it has read its clock. The node checks their responses against a
+            // new clock reading.
             let (late, rest): (VecDeque<Event>, _) = std::mem::take(&mut host.inbox)
                 .into_iter()
                 .partition(|event| matches!(event, Event::Request { .. }));
@@ -291,7 +291,7 @@ impl World {
                 let verdict = self.watch.acknowledgements.check(receipt.group, receipt.epoch, node);
                 self.must("acknowledgements", verdict);
             }
-            // Only for 10 % of the responses, because this check reads whole logs.
+            // Check only 10 % of the responses, because the check reads whole logs.
             if self.plan.fsync == Fsync::Always && self.rng.percent(10) {
                 let verdict = durable::check(receipt, |n| self.witness(receipt, n));
                 self.must("durable", verdict);

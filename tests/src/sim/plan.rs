@@ -39,7 +39,7 @@ pub enum Profile {
     Metadata,
     /// Planned hand-overs, and partitions right after them.
     HandOver,
-    /// Clock rates that differ by more than the limit. Guarantees that depend on leases are not checked.
+    /// Clock rates that differ by more than the drift limit. Guarantees that depend on leases are not checked.
     BeyondBound,
 }
 
@@ -87,7 +87,7 @@ pub struct PlanOptions {
 
 impl PlanOptions {
     /// Returns the prefix of regression seeds that run with these settings: `t` with transactions, otherwise `r` for
-    /// `raft`, `p` for `paxos`, and none for the usual plans.
+    /// `raft`, `p` for `paxos`, and none for the default plans.
     #[must_use]
     pub fn seed_prefix(self) -> &'static str {
         match self.mode {
@@ -126,7 +126,7 @@ pub struct DiskSpeed {
 pub struct Load {
     /// Number of client processes.
     pub processes: u64,
-    /// Sessions in each process. They share its idempotency keys.
+    /// Number of sessions per process. They share the process's client id and sequence numbers.
     pub lanes: u64,
     /// Longest pause between two operations of a session.
     pub think_max: Time,
@@ -163,11 +163,12 @@ pub struct Plan {
     pub tick: Time,
     /// Maximum deviation of a clock's rate, in parts per million.
     pub rate_ppm: u64,
-    /// Nodes with wall clocks that can jump by hours. They are a minority in each group, because a wrong majority would
-    /// be accepted as correct.
+    /// Nodes whose wall clocks can jump by hours. These nodes are a minority in each group, because a group would
+    /// accept a wrong time from a majority.
     pub odd_clocks: Vec<NodeId>,
-    /// All wall clocks jump together, by hours, and are corrected when all faults end. Clients receive ids that follow
-    /// the groups' time, as from real servers. Only tests enable this, so that existing seeds produce the same runs.
+    /// Whether all wall clocks jump together by hours. They are corrected when all faults end. The issue time of client
+    /// ids follows the groups' time, as with real servers. Only tests enable this option, so that existing seeds
+    /// produce the same runs.
     pub clock_steps: bool,
     /// Quality of the network in the safety phase.
     pub quality: Quality,
@@ -179,7 +180,7 @@ pub struct Plan {
     pub load: Load,
     /// Whether writes are coalesced.
     pub coalesces_writes: bool,
-    /// Watches of each group. Only tests enable them, so that existing seeds produce the same runs.
+    /// Number of watches per group. Only tests enable watches, so that existing seeds produce the same runs.
     pub watchers: u64,
     /// Faults that can occur.
     pub faults: Vec<Fault>,
@@ -193,7 +194,7 @@ pub struct Plan {
     pub iteration_stall_ppm: u32,
     /// Duration of the safety phase.
     pub safety: Time,
-    /// Time for the recovery after all faults have ended.
+    /// Time limit for the recovery after all faults have ended.
     pub healing: Time,
     /// Coordinators and their clients, in runs with transactions.
     pub transactions: Option<TransactionPlan>,
@@ -234,8 +235,8 @@ impl Plan {
         let keyspace = keyspace(&mut rng, beyond, factor, fsync, &options);
         let map = Arc::new(cluster_map(&nodes, keyspace));
         let groups = groups(&map, KeyspaceId(1), rng.range(1, 6) as usize);
-        // One clock can be fast and another slow by half of the limit each. Their relative rate is then slightly above
-        // the limit, hence 49 % instead of 50 %.
+        // One clock can be fast and another slow, each by half of the drift limit. At exactly 50 %, their relative rate
+        // would slightly exceed the limit, so use 49 %.
         let within = u64::from(options.drift_ppm) * 49 / 100;
         let heartbeat = options.heartbeat.as_nanos() as Time;
         Plan {
@@ -251,11 +252,11 @@ impl Plan {
             manners: manners(&mut rng, profile, heartbeat),
             disk: disk(&mut rng),
             load: load(&mut rng, &options),
-            // No regression seed matches this condition.
+            // No regression seed matches this condition, so those seeds still reproduce their bugs.
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
             faults: faults(&mut rng, profile),
-            // No regression seed matches this condition.
+            // No regression seed matches this condition, so those seeds still reproduce their bugs.
             drains: seed % 11 == 6 && profile != Profile::Calm,
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
@@ -300,7 +301,8 @@ impl Plan {
     }
 }
 
-/// Returns the mode of seeds with voting groups. No regression seed matches these conditions.
+/// Returns the voting mode that the seed selects, if any. No regression seed matches these conditions, so those seeds
+/// still reproduce their bugs.
 fn voting_mode(seed: u64) -> Option<Mode> {
     match seed % 18 {
         10 | 11 => Some(Mode::Raft),
@@ -332,9 +334,10 @@ fn cluster_map(nodes: &[NodeId], keyspace: KeyspaceOptions) -> ClusterMap {
 }
 
 fn keyspace(rng: &mut Rng, beyond: bool, factor: usize, fsync: Fsync, options: &Options) -> KeyspaceOptions {
-    // Replicated time depends on clocks. If their rates exceed the limit, it can run ahead by seconds.
+    // Replicated time depends on clocks. If the clock rates exceed the drift limit, replicated time can run ahead by
+    // seconds.
     let least = Duration::from_secs(if beyond { 60 } else { 0 });
-    // In keyspaces with transactions, a version must not recur while a transaction lasts.
+    // In keyspaces with transactions, a version must not be reused during the lifetime of a transaction.
     let shortest = match options.mode.may_lose_writes() {
         true => Duration::ZERO,
         false => 2 * MAX_TRANSACTION_AGE,
@@ -359,7 +362,7 @@ fn odd_clocks(seed: u64, nodes: &[NodeId], factor: usize) -> Vec<NodeId> {
     nodes.iter().cycle().skip(first).take(factor / 2).copied().collect()
 }
 
-/// Returns the groups of a keyspace, with this number of keys each.
+/// Returns the groups of a keyspace, each with `keys` keys.
 pub(super) fn groups(map: &ClusterMap, keyspace: KeyspaceId, keys: usize) -> Vec<GroupPlan> {
     let of = |group| {
         let names = (0..).map(|number| Bytes::from(format!("key {number}")));

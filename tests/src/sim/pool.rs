@@ -53,7 +53,7 @@ pub struct Summary {
     pub crash_points: Counts,
     /// Rare events in the system.
     pub reached: Counts,
-    /// What voting groups did, by name in [`VOTING_EVENTS`].
+    /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
     /// Crash points of transactions that occurred, by row of the table in `docs/transactions.md`.
     pub rows: Counts,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// A queue of future events.
 pub struct Queue<T> {
-    /// By time and order of scheduling. Events are large, so the map moves only pointers to them.
+    /// Events keyed by time and scheduling order. Events are large, so they are boxed and the map moves only pointers.
     events: BTreeMap<(Time, u64), Box<T>>,
     scheduled: u64,
 }

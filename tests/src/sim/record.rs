@@ -1,4 +1,5 @@
-//! The record of a run: the hash of its trace, the trace itself on request, and counts of everything that took effect.
+//! The record of a run: the hash of its trace, the trace itself on request, and counts of the faults and events that
+//! occurred.
 
 use super::faults::Fault;
 use super::time::{MS, Time, US};
@@ -9,13 +10,13 @@ use std::collections::BTreeMap;
 /// Counts by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
-/// A voting group has elected a primary.
+/// Event name: a voting group elected a primary.
 pub const ELECTION: &str = "elections";
-/// A voting group has added or removed a voter.
+/// Event name: a voting group added or removed a voter.
 pub const CHANGE_OF_VOTERS: &str = "changes of voters";
-/// In `paxos`, the winner of an election has received entries that it lacked.
+/// Event name: the winner of a `paxos` election fetched entries that it lacked.
 pub const FETCH: &str = "fetches";
-/// What voting groups do. The report prints all counts, including zeros.
+/// The names of all events of voting groups. The report prints a count for each, including zeros.
 pub const VOTING_EVENTS: [&str; 3] = [ELECTION, CHANGE_OF_VOTERS, FETCH];
 
 /// The record of one run.
@@ -31,7 +32,7 @@ pub struct RunRecord {
     pub crash_points: Counts,
     /// Rare events in the system.
     pub reached: Counts,
-    /// What voting groups did, by name in [`VOTING_EVENTS`].
+    /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
     /// Crash points of transactions that occurred, by row of the table in `docs/transactions.md`.
     pub rows: Counts,
@@ -92,7 +93,7 @@ impl RunRecord {
         *self.died_before.entry(effect).or_default() += 1;
     }
 
-    /// Counts what a voting group did.
+    /// Counts an event of a voting group.
     pub fn voting(&mut self, event: &'static str) {
         *self.voting.entry(event).or_default() += 1;
     }

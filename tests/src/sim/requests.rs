@@ -53,7 +53,8 @@ impl World {
                 format!("client {} sends to {to}: {:?}", number + 1, attempt.request.operation)
             });
         self.queue.at(attempt.gives_up, SimulationEvent::Silence(caller));
-        // A connection never duplicates a request. Otherwise, an error for one copy would tell nothing about the other.
+        // The network never duplicates a request. If it did, an error response to one copy would not prove that the
+        // other copy had no effect.
         let from = Endpoint::Client(number as u64);
         let mut request = Some(attempt.request);
         self.transmit(from, Endpoint::Node(to), || {

@@ -69,7 +69,7 @@ impl Rng {
         self.below(1_000_000) < u64::from(ppm)
     }
 
-    /// Returns true with a probability of `percent`.
+    /// Returns true in `percent` percent of the calls, on average.
     pub fn percent(&mut self, percent: u32) -> bool {
         self.below(100) < u64::from(percent)
     }

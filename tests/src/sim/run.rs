@@ -1,4 +1,4 @@
-//! Runs one seed: a safety phase with faults, the end of all faults, and the check of the recovery and the history.
+//! Runs one seed: injects faults in a safety phase, ends all faults, then checks the recovery and the history.
 
 use super::client::{Lane, Tally};
 use super::fleeting;
@@ -38,11 +38,11 @@ pub struct SeedReport {
     pub record: RunRecord,
 }
 
-/// Seeds that found bugs. They always run first. Each line has a seed and the bug that it found. The prefix of a seed
-/// tells how it runs, see [`PlanOptions::seed_prefix`].
+/// Regression seeds, which always run first. Each line has a seed and the bug that the seed found. The prefix of a seed
+/// selects its plan options, see [`PlanOptions::seed_prefix`].
 pub const REGRESSIONS: &str = include_str!("../../seeds.txt");
 
-/// Returns the seeds in such a list that have this prefix.
+/// Returns the seeds with this prefix from a list in the format of `REGRESSIONS`.
 #[must_use]
 pub fn seeds_of(list: &str, prefix: &str) -> Vec<u64> {
     let words = list.lines().filter_map(|line| line.split_whitespace().next());
@@ -91,7 +91,7 @@ pub fn run_plan(plan: Plan, planted: PlantedBug, trace: bool) -> SeedReport {
     }
 }
 
-/// Stops the default output of panics, because the report of the seed contains them.
+/// Suppresses the default panic output, because the seed's report includes the panic.
 pub fn quiet_panics() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string);
@@ -133,8 +133,8 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (replicas in sync)", due, World::is_settled);
     world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy));
     world.write_all(due);
-    // A session that lost its history starts again, and any replica may serve it. Therefore all replicas must have
-    // applied everything first.
+    // A session that lost its history restarts and can then read from any replica. All replicas must therefore apply
+    // all entries first.
     world.wait("progress (all applied)", due, World::is_quiet);
     let finals = world.read_all(due);
     fleeting::values_go(world, due);
@@ -178,8 +178,8 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
 }
 
 impl World {
-    /// Runs until a condition holds, for at most half of the time for the recovery. The other half must be without
-    /// load, because a replica with a very small allowed lag may not catch up under load.
+    /// Runs until a condition holds, for at most half of the recovery time. The other half must run without load,
+    /// because a replica with a very small lag limit may not catch up under load.
     pub(super) fn run_under_load(&mut self, holds: impl Fn(&World) -> bool) {
         let half = self.now + self.plan.healing / 2;
         while self.now < half && self.failure.is_none() && !holds(self) {

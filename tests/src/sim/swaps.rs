@@ -9,7 +9,7 @@ use fulcrum_shard_node::event::Event;
 use fulcrum_types::{BootId, ConfigVersion, GroupConfiguration, GroupId, NodeId};
 
 impl World {
-    /// Sends a compare-and-swap of a node. What happens to it is determined now.
+    /// Sends a node's compare-and-swap to the store. The delay and any message loss are chosen at send time.
     pub(super) fn send_swap(
         &mut self,
         by: NodeId,
@@ -170,7 +170,8 @@ impl World {
         }
     }
 
-    /// Delivers a configuration to a node. While the connection is interrupted, the watch reconnects.
+    /// Delivers a configuration to a node. While the node cannot receive from the store, the delivery is retried every
+    /// 50 ms, like a watch that reconnects.
     pub(super) fn configuration(
         &mut self,
         node: NodeId,

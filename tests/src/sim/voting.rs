@@ -10,7 +10,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Epoch, GroupId, Member, NodeId};
 
 impl World {
-    /// Checks a vote that leaves a node, and counts fetched entries.
+    /// Checks a vote or vote request that a node sends, and counts `paxos` fetches.
     pub(super) fn watch_vote(&mut self, node: NodeId, to: NodeId, group: GroupId, message: &Message) {
         let candidate = match &message.body {
             Body::RequestVote { .. } => node,
@@ -39,7 +39,8 @@ impl World {
             return;
         }
         let mut others = self.plan.nodes.iter().copied().filter(|node| *node != new);
-        // A paused node can complete its takeover after a later epoch has begun. It must then have no lease itself.
+        // A paused node can complete its takeover after a later epoch has begun. The primary of the later epoch may
+        // then have a lease, provided that `new` has none.
         let is_successor = |node: NodeId| {
             self.status(group, node).is_some_and(|status| status.epoch > epoch) && !self.has_lease(group, new)
         };
@@ -49,8 +50,8 @@ impl World {
         }
     }
 
-    /// Checks that voting groups need no metadata store. All other faults have ended. Without the store, all replicas
-    /// must become voters. Then a primary crashes, and its groups must elect another one.
+    /// Checks that voting groups work without the metadata store, after all other faults have ended. While the store is
+    /// unreachable, all replicas must become voters. Then a primary crashes, and its groups must elect a new primary.
     ///
     /// Only the store can start a group's first epoch, so the check skips groups that have never started. It also skips
     /// groups with one replica.

@@ -1,5 +1,5 @@
-//! Simulated watches. Each one follows the log of a group from its beginning, at any replica that answers, through all
-//! faults.
+//! Simulated watches. Each watch follows the log of a group from its beginning and keeps running during faults. It
+//! reads from any replica that responds.
 //!
 //! At the end, the changes that a watch received are compared with the responses to clients and with the surviving log.
 //! No change may be missing, duplicated or wrong. Only tests enable watches ([`super::plan::Plan::watchers`]).
@@ -27,14 +27,14 @@ pub struct Watcher {
     rng: Rng,
     cursor: Cursor,
     reported: Vec<Change>,
-    /// The watch has no changes up to this index.
+    /// The index after which the watch started. The watch has received no changes at or before this index.
     began_after: Index,
     compacted: u32,
     /// Whether the current request asks for the end of the log.
     asks_where: bool,
     /// How many times the watch skipped entries, because all replicas had compacted them.
     pub skipped: u64,
-    /// How many times the watch restarted, because a failover had discarded changes that it had received.
+    /// How many times the watch restarted because a failover discarded changes that the watch had already received.
     pub begun_anew: u64,
     /// Number of successful responses.
     pub steps: u64,
@@ -68,7 +68,7 @@ impl Watcher {
         self.cursor.position.index
     }
 
-    /// Returns the next request, to any replica.
+    /// Returns the next request, addressed to a random replica.
     pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Attempt {
         self.attempts += 1;
         self.awaited = Some(self.attempts);
@@ -105,7 +105,7 @@ impl Watcher {
         self.awaited == Some(attempt)
     }
 
-    /// Handles an attempt without a response in time.
+    /// Handles the timeout of an attempt.
     pub fn silence(&mut self) {
         self.awaited = None;
     }
@@ -146,7 +146,8 @@ impl Watcher {
         self.reported.clear();
     }
 
-    /// Stores changes. Sometimes it keeps only some changes of an entry, like a response that ends within an entry.
+    /// Stores received changes. In 20 % of the calls, keeps only a random prefix, to simulate a response that ends in
+    /// the middle of an entry.
     fn take(&mut self, changes: &[Change], reached: Cursor) {
         let keep = match self.rng.percent(20) {
             true => self.rng.below(changes.len() as u64 + 1) as usize,
@@ -191,8 +192,8 @@ impl Watcher {
         }
     }
 
-    /// Checks that every acknowledged write that survived was received, with its version. A retry can be acknowledged
-    /// at a later position in the log.
+    /// Checks that the watch received every acknowledged write that survived, with the write's version. A retry can be
+    /// acknowledged at a later position in the log.
     fn nothing_missing(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
         let reported: BTreeSet<(Index, &Bytes)> = self.reported.iter().map(|c| (c.position.index, &c.key)).collect();
         for operation in evidence.history.operations() {

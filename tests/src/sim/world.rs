@@ -1,8 +1,8 @@
 //! The simulated cluster in one thread: a queue of future events, and the code that executes each of them.
 //!
-//! The simulation uses no real time, no threads and no randomness except the seed's. The nodes run the production
-//! [`Node`](fulcrum_shard_node::node::Node). Its events come from the simulated clocks, network, disks, metadata store
-//! and clients, which also receive its outputs.
+//! The simulation uses no real time, no threads and no randomness except from the seed. Each node runs the production
+//! [`Node`](fulcrum_shard_node::node::Node). The simulated clocks, network, disks, metadata store and clients produce
+//! its events and receive its outputs.
 
 use super::client::{Lane, Process};
 use super::faults::Fault;
@@ -26,7 +26,7 @@ use fulcrum_types::{
 };
 use std::collections::BTreeMap;
 
-/// Maximum number of scheduled events. If messages trigger ever more messages, the run would otherwise not end.
+/// Maximum number of scheduled events. The limit ends a run in which the number of messages grows without bound.
 const MOST_PLANNED: usize = 100_000;
 
 /// A compare-and-swap on its way to the metadata store.
@@ -92,7 +92,7 @@ pub enum SimulationEvent {
         /// The response.
         result: Result<Answered, RequestError>,
     },
-    /// The collected writes of a group are sent as one request.
+    /// The buffered writes of a group are submitted as one coalesced request.
     Coalesced(NodeId, BootId, GroupId),
     /// A lane starts its next operation.
     Next(usize),
@@ -121,7 +121,7 @@ pub enum SimulationEvent {
     Configuration(NodeId, BootId, GroupId, GroupConfiguration),
     /// A random fault starts.
     Strike,
-    /// A node is partitioned for this time.
+    /// A node is partitioned for this duration.
     Isolate(NodeId, Time),
     /// A fault ends.
     Relief(FaultEnd),

@@ -1,4 +1,4 @@
-//! Commands of scripts that act as clients, and the text for their responses.
+//! Script commands that act as clients, and the formatting of their responses.
 
 use super::{CommandOutput, Story, Transaction, text};
 use bytes::Bytes;
@@ -95,7 +95,7 @@ impl Story {
         self.hear(name)
     }
 
-    /// Sends a commit with everything that the transaction has read and written. A repetition uses the same id.
+    /// Sends a commit with everything that the transaction has read and written. A repeated commit uses the same id.
     pub(super) fn send_commit(&mut self, name: &str, timeout: Time, mishaps: &[&str]) -> CommandOutput {
         let commit = Box::new(self.transaction(name)?.as_request());
         self.world.transactions.coordinators[self.coordinator].dies_before = None;
@@ -119,7 +119,7 @@ impl Story {
         Ok(vec![self.reported(name, reported)])
     }
 
-    /// Looks up the outcome of a transaction. With `settle`, it is aborted unless it is decided.
+    /// Looks up the outcome of a transaction. With `settle`, an undecided transaction is aborted.
     pub(super) fn look_up(&mut self, name: &str, settle: bool) -> CommandOutput {
         let transaction = self.transaction(name)?;
         let want = CoordinatorRequest::LookUp {
@@ -147,7 +147,7 @@ impl Story {
         }
     }
 
-    /// Replaces ids by the names in the script.
+    /// Replaces transaction ids with their names in the script.
     fn with_names(&self, reported: &str) -> String {
         let named = self.transactions.iter();
         named.fold(reported.to_owned(), |reported, (name, one)| {

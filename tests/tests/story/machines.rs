@@ -82,7 +82,7 @@ impl Story {
         Ok(Vec::new())
     }
 
-    /// Crashes the coordinator of the last call. The following commands use the other one.
+    /// Crashes the coordinator of the last call. Later commands use the other coordinator.
     pub(super) fn kill_coordinator(&mut self) -> CommandOutput {
         self.world
             .kill_coordinator(self.coordinator, "by a command of the script");
@@ -90,7 +90,7 @@ impl Story {
         Ok(Vec::new())
     }
 
-    /// Prints the groups' responses since the last call, except those to reads, lookups and heartbeats.
+    /// Prints the groups' responses since this command last ran. Omits responses to reads, lookups and heartbeats.
     pub(super) fn answers(&mut self) -> CommandOutput {
         let reported = self.world.transactions.moments.reported.replace(Vec::new());
         let counts = |one: &ObservedResponse| NAMES[..5].contains(&one.operation);
@@ -120,7 +120,7 @@ impl Story {
         )
     }
 
-    /// Prints the records of each group, as its primary has them.
+    /// Prints the transaction records on the primary of each group.
     pub(super) fn records(&self) -> CommandOutput {
         let mut reported = Vec::new();
         for name in GROUPS {

@@ -219,7 +219,7 @@ fn stories(folder: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns whether the output of a script in a folder changes if all processes have this bug.
+/// Returns whether planting this bug in all processes changes the output of any script in the folder.
 #[cfg(feature = "planted-bugs")]
 #[allow(dead_code, reason = "only the tests of crash points use it")]
 pub fn is_changed_by(folder: &str, planted: PlantedBug) -> bool {

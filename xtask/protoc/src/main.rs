@@ -1,8 +1,8 @@
 //! Replaces `protoc` in the build scripts of crates that require it.
 //!
-//! The workspace therefore builds on a machine that has only the Rust toolchain. `etcd-client` runs `$PROTOC` in its
-//! build script. `.cargo/config.toml` sets this variable to `.cargo/protoc`, which builds and runs this program. The
-//! program writes the same descriptors as `protoc`. It uses the `protox` crate, which our own build script needs
+//! With this program, the workspace builds on a machine that has only the Rust toolchain. `etcd-client` runs `$PROTOC`
+//! in its build script. `.cargo/config.toml` sets this variable to `.cargo/protoc`, which builds and runs this program.
+//! The program writes the same descriptors as `protoc`. It uses the `protox` crate, which our own build script needs
 //! anyway, so it adds no download. A `PROTOC` set by the user takes precedence.
 //!
 //! Code generation by plugins is not supported. Flags that prost's build support does not use are rejected.

@@ -1,8 +1,8 @@
 //! Records the started processes, and checks whether they still run.
 //!
-//! The system reuses process ids. The ledger therefore also records the start time and the program of each process, and
-//! signals only a process that matches all three. It is saved directly after each start, so that `down` also stops the
-//! processes of an interrupted `up`.
+//! The operating system reuses process ids. The ledger therefore also records the start time and the program of each
+//! process, and signals a process only if all three match. The ledger is saved directly after each start, so that
+//! `down` also stops the processes of an interrupted `up`.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -127,7 +127,7 @@ impl Ledger {
 }
 
 impl Started {
-    /// Whether the process still runs. False if its id belongs to another process.
+    /// Whether the process is still running. False if another process has reused its id.
     pub(crate) fn is_running(&self) -> bool {
         Seen::of(self.pid).is_some_and(|seen| {
             !seen.has_ended && seen.ticks == self.ticks && seen.program.as_deref() == Some(self.program.as_path())
@@ -228,7 +228,7 @@ mod tests {
             "a process with another start time or program was killed"
         );
         assert!(started.terminate());
-        // A zombie does not run.
+        // A zombie process does not count as running.
         while started.is_running() {
             std::thread::yield_now();
         }

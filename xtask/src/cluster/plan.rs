@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const MAX_NODES: u16 = 40;
 pub(crate) const MAX_ROUTERS: u16 = 10;
-/// Default port of the first router. `fulcrum` uses it without `--router`.
+/// Default port of the first router. `fulcrum` connects to this port if `--router` is not given.
 pub(crate) const DEFAULT_PORT: u16 = 7400;
 
 const NODES_AT: u16 = 10;
@@ -59,7 +59,7 @@ impl Role {
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// Counts the processes of the same role, from 1.
+    /// The number of this process among those with the same role, starting at 1.
     number: u16,
     port: u16,
 }

@@ -1,4 +1,4 @@
-//! Runs a cluster for the duration of a command.
+//! Runs a cluster for the duration of an xtask command.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Builds images that replace those of etcd, Prometheus and the trace collector.
+//! Builds local substitutes for the official images of etcd, Prometheus and the trace collector.
 //!
 //! Each image contains programs from packages, on the base image of `cargo xtask image`. etcd and Prometheus come from
 //! Debian. The trace collector rotel comes from a Python wheel, and needs Python's shared library. Packages are
@@ -82,7 +82,8 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     ALL.iter().map(|one| one.image)
 }
 
-/// Builds the missing images. Returns the services that have to run without an image.
+/// Builds the missing images. Returns the optional services whose image could not be built. These services are not
+/// started.
 pub(super) fn ensure() -> Result<Vec<&'static str>> {
     let folder = root().join("target/deploy");
     let mut missing = Vec::new();
@@ -183,7 +184,7 @@ impl Wheel {
     }
 }
 
-/// Copies a file, or the target of a link, under its own name.
+/// Copies a file into a folder and keeps its name. Follows symbolic links.
 fn copy(from: &Path, into: &Path) -> Result<()> {
     let name = from.file_name().context("the path has no file name")?;
     std::fs::copy(from, into.join(name)).with_context(|| format!("cannot copy {}", from.display()))?;

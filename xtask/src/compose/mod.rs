@@ -186,7 +186,7 @@ fn up(compose: &Compose) -> Result<Vec<String>> {
     compose.run(&words)?;
     compose.until_healthy(&services)?;
     println!("healthy: {}", services.join(", "));
-    println!("not started: grafana, because Debian has no package of it");
+    println!("grafana was not started: Debian has no package for it");
     println!("routers at 127.0.0.1:7400 and 127.0.0.1:7410, Prometheus at http://127.0.0.1:9090");
     Ok(services)
 }

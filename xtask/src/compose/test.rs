@@ -28,9 +28,11 @@ const KEYSPACE: &str = "compose-test";
 const COPY: &str = "fulcrum-compose-copy";
 /// Number of targets in `deploy/prometheus/compose.yml`.
 const TARGETS: usize = 7;
-/// Rates need several scrapes, and the rules are evaluated after them.
+/// How long to wait for Prometheus to have data. Rates need several scrapes, and the rules are evaluated after those
+/// scrapes.
 const SEEN_WITHIN: Duration = Duration::from_secs(120);
-/// Long enough for a busy machine. Processes send their spans every few seconds.
+/// How long to wait for the spans of a trace, allowing for a busy machine. Processes send their spans every few
+/// seconds.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
 /// Recording rules without data in this test, because no request fails.
 const NEED_NOT_HAVE_DATA: [&str; 2] = [

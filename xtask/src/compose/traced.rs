@@ -38,7 +38,7 @@ pub(super) fn lacks(log: &str, trace: &str) -> Vec<String> {
     let missing = OF_A_PUT.iter().filter(|wanted| !is_there(wanted));
     let mut lacking: Vec<String> = missing.map(|(service, name)| format!("{service} {name}")).collect();
     let ids: BTreeSet<&str> = spans.iter().map(|span| span.id.as_str()).collect();
-    // Only the span of the command has no parent.
+    // Only the root span, which the `fulcrum` command creates, has no parent.
     let orphans = spans
         .iter()
         .filter(|span| span.name != "fulcrum" && !ids.contains(span.parent.as_str()));

@@ -120,7 +120,7 @@ pub(crate) fn prometheus_program(root: &Path) -> Result<PathBuf> {
     let program = folder.join(PACKAGE.program);
     if !program.is_file() {
         println!(
-            "Prometheus is missing: apt-get downloads Debian's package into {}, without installing it",
+            "Prometheus is missing: downloading Debian's package into {} with apt-get, without installing it",
             folder.display()
         );
         debian_fetch::fetch(&folder, PACKAGE, &Tools::default())

@@ -9,7 +9,7 @@ use crate::workspace::entries_of;
 
 /// The folder with the dashboards, one JSON file each.
 pub(super) const FOLDER: &str = "deploy/grafana/dashboards";
-/// Value of a variable that selects everything, including series without the label.
+/// The variable value that selects all series, including those without the label.
 pub(super) const ALL: &str = ".*";
 
 #[derive(Deserialize)]
@@ -24,7 +24,7 @@ struct Templating {
     list: Vec<Variable>,
 }
 
-/// A selection at the top of a dashboard: data source, cluster, keyspace or node.
+/// A dashboard variable, shown as a selector at the top: data source, cluster, keyspace or node.
 #[derive(Deserialize)]
 pub(super) struct Variable {
     pub(super) name: String,
@@ -35,7 +35,7 @@ pub(super) struct Variable {
 #[derive(Deserialize)]
 pub(super) struct Panel {
     pub(super) title: String,
-    /// A row has no queries.
+    /// The queries of the panel. Empty for a Grafana row.
     #[serde(default, rename = "targets")]
     pub(super) queries: Vec<Query>,
     /// The panels of a collapsed row.
@@ -48,7 +48,8 @@ pub(super) struct Query {
     pub(super) expr: String,
     #[serde(rename = "legendFormat")]
     pub(super) legend: String,
-    /// Evaluated once, for a table. Other panels evaluate a query over the selected time.
+    /// Whether this is an instant query, which a table evaluates once. Other panels evaluate queries over the selected
+    /// time range.
     #[serde(default)]
     pub(super) instant: bool,
 }

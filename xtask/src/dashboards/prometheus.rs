@@ -16,7 +16,7 @@ use crate::process::Background;
 use crate::workspace::{remove_folder, root};
 
 const CONFIGURATION: &str = "deploy/prometheus";
-/// Replaces the committed intervals, so that a short check collects enough samples.
+/// Replaces the intervals of the checked-in configuration, so that a short check collects enough samples.
 const INTERVAL: &str = "1s";
 const REPLACED_INTERVALS: [&str; 3] = ["scrape_interval", "scrape_timeout", "evaluation_interval"];
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ const CLUSTER: &str = "check";
 
 pub(crate) struct Prometheus {
     address: String,
-    /// Set if this command started Prometheus: dropping it ends the process.
+    /// The Prometheus process, if this command started it. Dropping the value stops the process.
     _process: Option<Background>,
 }
 
@@ -135,7 +135,7 @@ impl Prometheus {
         Ok(values(&data).first().copied())
     }
 
-    /// Labels of metrics that Prometheus renamed, because the target has a label with the same name.
+    /// Metric labels that Prometheus renamed, because the scrape target has a label with the same name.
     pub(super) fn renamed_labels(&self) -> Result<Vec<String>> {
         let data = self.call("/api/v1/labels", &[])?;
         let labels = data.as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -170,7 +170,7 @@ impl Prometheus {
     }
 }
 
-/// Writes the committed configuration with shorter intervals, and the processes of the cluster as targets.
+/// Writes the checked-in Prometheus configuration with shorter intervals, and lists the cluster's processes as targets.
 fn prepare(folder: &Path, ledger: &Ledger) -> Result<()> {
     remove_folder(folder)?;
     for needed in ["rules", "targets"] {

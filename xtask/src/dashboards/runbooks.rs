@@ -48,7 +48,7 @@ pub(super) fn check(root: &Path, fulcrum: &Path) -> Result<u8> {
     Ok(if usages.is_empty() { 1 } else { code })
 }
 
-/// Finds the commands between backquotes. The subcommand is the words in lower case that follow the program's name.
+/// Finds the commands between backticks. The subcommand consists of the lowercase words after the program's name.
 fn commands(text: &str) -> Vec<Usage> {
     let codes = text.split('`').skip(1).step_by(2);
     let commands = codes.filter_map(|code| code.strip_prefix(PROGRAM));

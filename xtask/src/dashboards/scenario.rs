@@ -1,8 +1,8 @@
-//! Load and failures for the check: it reads at every level in both modes, writes, scans, watches, runs conflicting
-//! transactions, and kills nodes.
+//! Generates load and failures for the dashboard check. The scenario reads at every level in `sync` and `async`
+//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes.
 //!
-//! The panels about loss need a lost write. The check therefore writes to an `async` keyspace while it kills a node,
-//! and kills up to 3 nodes until an acknowledged write is lost.
+//! The data loss panels have data only after a lost write. The check therefore kills nodes while it writes to an
+//! `async` keyspace, until an acknowledged write is lost. It kills at most 3 nodes.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const LOST_WRITES: &str = "fulcrum_shard_node_acknowledged_lost_entries_total";
 /// Nodes to kill, one after the other, until an acknowledged write is lost.
 const VICTIMS: [&str; 3] = ["node-2", "node-3", "node-1"];
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
-/// Lets Prometheus scrape the final values.
+/// Time to wait for Prometheus to scrape the final values.
 const FINAL_SCRAPES: Duration = Duration::from_secs(5);
 
 /// The clients that put load on the cluster.
@@ -215,7 +215,7 @@ impl Clients<'_> {
                 .count();
             (ended + 1 >= all || process::interrupted().is_some()).then_some(())
         });
-        ended.with_context(|| format!("the load did not end within {} s", LOAD_TIMEOUT.as_secs()))
+        ended.with_context(|| format!("the workload did not finish within {} s", LOAD_TIMEOUT.as_secs()))
     }
 }
 

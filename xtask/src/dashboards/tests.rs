@@ -11,7 +11,7 @@ use crate::workspace::root;
 const RECORDING: &str = "deploy/prometheus/rules/recording.yml";
 const ALERTS: &str = "deploy/prometheus/rules/alerts.yml";
 const RUNBOOKS: &str = "docs/runbooks";
-/// Folders whose sources name metrics in order to read them.
+/// Folders whose sources mention metric names only to query the metrics.
 const CLIENTS: [&str; 3] = ["tests/bench/", "tests/chaos/", "xtask/"];
 
 fn read(path: &str) -> String {
@@ -24,8 +24,8 @@ fn files(folder: &str) -> Vec<String> {
     names.map(|name| format!("{folder}/{name}")).collect()
 }
 
-/// The names in an expression or a text that start like a metric of the product. Names of recording rules contain
-/// colons.
+/// Returns the words in an expression or text that look like Fulcrum metric names. This includes the names of recording
+/// rules, which contain colons.
 fn metrics(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
     words
@@ -33,9 +33,9 @@ fn metrics(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// The names that the services can register. A source file may build them from a prefix (`"fulcrum_router_{name}"`) and
-/// its other string literals. Some combinations are not real metrics, so the check can miss an error, but has no false
-/// positives.
+/// Returns the metric names that the services can register. A source file may build names from a prefix
+/// (`"fulcrum_router_{name}"`) and its other string literals. Some combinations are not real metrics, so the check can
+/// miss an error, but it has no false positives.
 fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let services = tree
@@ -164,8 +164,8 @@ fn every_alert_has_a_runbook_and_tests() {
             "{page} is not about {name}"
         );
         assert!(list.contains(name), "{RUNBOOKS}/README.md does not list {name}");
-        // One case shows that the alert fires, another that it does not. The single case of FulcrumRequestErrors shows
-        // both.
+        // Each alert needs one test case in which it fires and one in which it does not. The single case of
+        // `FulcrumRequestErrors` covers both.
         let cases = tests.matches(&format!("alertname: {name}")).count();
         assert!(cases >= 2 || name == "FulcrumRequestErrors", "{name} has {cases} tests");
         pages.insert(page);

@@ -5,7 +5,8 @@ use anyhow::Result;
 use super::panel::{ALL, Dashboard, Query};
 use super::prometheus::{Prometheus, Span};
 
-/// Grafana uses 4 scrape intervals. The check scrapes every second and allows for delays on a busy machine.
+/// The value of `$__rate_interval`. Grafana uses 4 scrape intervals. The check scrapes every second and adds a margin
+/// for delays on a busy machine.
 const RATE_INTERVAL: &str = "10s";
 
 /// Fails if a query returns no number, and prints each such query.
@@ -32,7 +33,7 @@ pub(super) fn panels(prometheus: &Prometheus, dashboards: &[Dashboard], span: Sp
     Ok(code)
 }
 
-/// Substitutes Grafana's variables as Grafana does, with everything selected, and runs the query.
+/// Substitutes the dashboard variables as Grafana does when all values are selected, and runs the query.
 fn evaluate(prometheus: &Prometheus, dashboard: &Dashboard, query: &Query, span: Span) -> Result<Vec<f64>> {
     let expr = query
         .expr
@@ -66,11 +67,12 @@ pub(super) fn variables(prometheus: &Prometheus, dashboards: &[Dashboard]) -> Re
     Ok(code)
 }
 
-/// Fails if Prometheus renamed a label. It does so if a metric and its target have a label with the same name.
+/// Fails if Prometheus renamed a label. Prometheus renames a metric's label if the scrape target has a label with the
+/// same name.
 pub(super) fn labels(prometheus: &Prometheus) -> Result<u8> {
     let renamed = prometheus.renamed_labels()?;
     for label in &renamed {
-        println!("{label}: a metric and its target both have this label");
+        println!("{label}: both a metric and its scrape target set this label");
     }
     Ok(u8::from(!renamed.is_empty()))
 }

@@ -1,7 +1,7 @@
 //! Finds or downloads kubectl, which contains kustomize.
 //!
-//! The overlays need version 1.21. Some releases of Debian have an older one. Then the comparison of `k8s/` with the
-//! chart is skipped, and the command reports that. In CI the command fails instead.
+//! The overlays need kubectl 1.21 or newer, but some Debian releases have an older version. With an older version, the
+//! command skips the comparison of `k8s/` with the chart and prints a notice. In CI, the command fails instead.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -32,7 +32,7 @@ pub(crate) enum Kubectl {
 /// Looks for kubectl, and downloads it if it is missing.
 ///
 /// # Errors
-/// It is missing or too old, and this is a CI run.
+/// kubectl is missing or too old, and this is a CI run.
 pub(crate) fn ensure(folder: &Path) -> Result<Kubectl> {
     let found = find(folder).and_then(|program| match minor(&version_of(&program)?) {
         Some(minor) if minor >= OLDEST => Ok(program),
@@ -56,7 +56,7 @@ fn find(folder: &Path) -> Result<PathBuf> {
         return Ok(program);
     }
     println!(
-        "kubectl is missing: apt-get downloads Debian's package {} into {}, without installing it",
+        "kubectl is missing: downloading Debian's package {} into {} with apt-get, without installing it",
         PACKAGE.name,
         folder.display()
     );
@@ -82,7 +82,7 @@ fn minor(said: &str) -> Option<u32> {
 fn judge(found: Result<PathBuf>, is_ci: bool) -> Result<Kubectl> {
     match found {
         Ok(program) => Ok(Kubectl::There(program)),
-        Err(error) if is_ci => Err(error.context("CI does not skip the comparison of k8s/ with the chart")),
+        Err(error) if is_ci => Err(error.context("CI requires the comparison of k8s/ with the chart")),
         Err(error) => Ok(Kubectl::LeftOut(format!("{error:#}"))),
     }
 }

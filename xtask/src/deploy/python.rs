@@ -1,6 +1,6 @@
 //! Creates a Python environment below `target` with the packages of a requirements file.
 //!
-//! The checks of the chart, the trace collectors and the clients in Python each have their own environment.
+//! The chart checks, the trace collectors and the Python clients each have their own environment.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Runs the code of the guides in `docs/clients`.
 //!
-//! All blocks of one language in a guide form one program, in their order. Blocks marked `console` are not run, because
-//! they show output. The programs run in a folder with a link `fulcrum` to this repository, as if it had been cloned
-//! there.
+//! All blocks of one language in a guide are concatenated into one program. Blocks marked `console` are not run,
+//! because they show output. The programs run in a folder with a link named `fulcrum` to this repository, as if the
+//! repository had been cloned there.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Starts a second cluster that requires TLS, client certificates and tokens.
 //!
-//! It consists of one shard-node and one router, and uses the etcd of the first cluster with another cluster id.
-//! Environment variables give the tests its address, its certificates, certificates of another authority, and the root
-//! token.
+//! The cluster has one shard-node and one router. It shares the etcd of the first cluster, under a different cluster
+//! id. Environment variables give the tests the router's address, the cluster's certificates, certificates from a
+//! different CA, and the root token.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use crate::workspace::root;
 
 const NODE_NEEDED: &str = "install node, version 20 or newer, and npm, then run this command again";
 
-/// A tool that a part needs.
+/// A tool that a part of the interop tests needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tool {
     Python,
@@ -19,7 +19,7 @@ pub(super) enum Tool {
 }
 
 pub(super) struct Tools {
-    /// The interpreter of the environment. Empty if no part needs Python.
+    /// The interpreter of the Python environment. Empty if no selected part of the interop tests needs Python.
     python: PathBuf,
     /// The folder that contains `node_modules`.
     pub(super) node_folder: PathBuf,

@@ -9,7 +9,7 @@ use crate::workspace::{Metadata, Package, entries_of, root};
 
 /// The crates of the workspace that contain the programs.
 const PROGRAM_CRATES: [&str; 2] = ["fulcrum-cli", "fulcrum-services"];
-/// How the names of files with licences and notices begin, in lower case.
+/// Lowercase name prefixes of licence and notice files.
 const FILE_NAMES: [&str; 5] = ["licen", "unlicen", "copying", "copyright", "notice"];
 
 /// Returns a text that names each third-party crate with its version and licence, followed by the licence texts. Equal
@@ -23,7 +23,7 @@ pub(super) fn notices(metadata: &Metadata) -> Result<String> {
         let title = format!("{} {} ({licence})", package.name, package.version);
         list += &entry(&title, folder, &mut texts)?;
     }
-    // `fulcrum demo` contains this table.
+    // `fulcrum demo` embeds data from the Unicode Character Database.
     let unicode = root().join("cli/data/unicode");
     list += &entry("Unicode Character Database 15.0.0 (Unicode-3.0)", &unicode, &mut texts)?;
     for (number, text) in (1..).zip(&texts) {
@@ -62,7 +62,7 @@ fn licence_texts(folder: &Path) -> Result<Vec<String>> {
     Ok(texts)
 }
 
-/// The third-party crates in the programs, sorted by name. Crates for tests and build scripts are not part of them.
+/// Returns the third-party crates in the programs, sorted by name. Excludes dev-dependencies and build dependencies.
 fn third_party(metadata: &Metadata) -> Vec<&Package> {
     let programs = metadata
         .members()

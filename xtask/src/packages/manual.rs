@@ -18,7 +18,8 @@ pub(super) fn write(program: &Path, folder: &Path) -> Result<()> {
 
 fn command(program: &Path, name: &str, words: &[&str], folder: &Path) -> Result<()> {
     let mut help = Command::new(program);
-    // The help shows the values of environment variables, and has the width of the terminal.
+    // Use a fixed environment, because the help shows the values of environment variables and wraps at the terminal
+    // width.
     help.args(words).arg("--help").env_clear().env("COLUMNS", "72");
     let help = text(help.stderr(Stdio::null()))?;
     super::write(&folder.join(format!("{name}.1")), &page(name, &help))?;

@@ -1,4 +1,5 @@
-//! Installs the archive and the Debian package in new Debian systems, checks the files, and removes both again.
+//! Installs the archive and the Debian package in fresh Debian systems, checks the installed files, and uninstalls
+//! both.
 
 use std::path::Path;
 use std::process::Command;
@@ -28,7 +29,8 @@ cp -r bin lib share /usr/local
 cp -r etc /
 useradd --system --user-group --home-dir /var/lib/fulcrum --shell /usr/sbin/nologin fulcrum";
 
-/// An option without its counterpart makes a service check its settings, report the option and end.
+/// The shell script that checks an installation. The script starts each service with an option whose required companion
+/// option is missing. The service therefore validates its settings, reports the error and exits.
 const CHECK: &str = r#"
 for program in fulcrum fulcrum-shard-node fulcrum-router fulcrum-coordinator; do
   $program --version
@@ -98,7 +100,8 @@ fn check(case: &Case<'_>, debian: &Path, system: &Path) -> Result<u8> {
     Ok(0)
 }
 
-/// Checks the manual pages and units with tools of this machine, because the minimal system lacks these tools.
+/// Checks the manual pages and systemd units with the host's tools, because the minimal Debian system lacks these
+/// tools.
 fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
     if on_path("man").is_some() {
         let pages = system.join(case.prefix.trim_start_matches('/')).join("share/man");
@@ -109,7 +112,7 @@ fn check_from_outside(case: &Case<'_>, system: &Path) -> Result<()> {
         succeeds(man.args(SERVICES.map(|service| format!("fulcrum-{service}"))))?;
     }
     if on_path("systemd-analyze").is_some() {
-        // The units refer to targets that are part of systemd.
+        // Copy the host's systemd units, because our units refer to systemd's own targets.
         let units = system.join("usr/lib/systemd");
         succeeds(Command::new("cp").args(["-r", "/usr/lib/systemd/system"]).arg(units))?;
         let mut verify = Command::new("systemd-analyze");

@@ -1,9 +1,9 @@
-//! Dependencies between the crates of the workspace, and the pure crates.
+//! Checks the dependencies between workspace crates, and checks that the pure crates stay pure.
 //!
-//! The result of a pure crate depends only on its arguments. No crate in its tree of normal dependencies may bring a
-//! runtime, a transport, a clock, randomness or I/O. The standard library is in no manifest, so `clippy.toml` in each
-//! pure crate forbids the corresponding items of `std`. This module checks that these files exist and agree.
-//! Dev-dependencies are not checked.
+//! The results of a pure crate's functions depend only on their arguments. No crate in its tree of normal dependencies
+//! may bring in a runtime, a transport, a clock, randomness or I/O. Manifests do not list the standard library, so a
+//! `clippy.toml` in each pure crate forbids the corresponding `std` items. This module checks that these files exist
+//! and are identical. Dev-dependencies are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -92,7 +92,7 @@ pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// The pure crates whose `clippy.toml` is missing, or differs from that of the first one.
+/// The pure crates whose `clippy.toml` is missing, or differs from that of the first pure crate.
 fn different_lints(files: &[(&str, String)]) -> Vec<String> {
     let expected = files.first().map_or("", |(_, text)| text);
     let different = files.iter().filter(|(_, text)| text.is_empty() || text != expected);

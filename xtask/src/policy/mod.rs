@@ -3,7 +3,7 @@
 //! The checks read `cargo metadata`, which contains the dependencies for all platforms. [`licences`] checks licences,
 //! [`manifests`] checks that the root manifest sets all versions and lints, and [`layering`] checks the dependencies
 //! between our own crates. Known vulnerabilities are not checked, because that needs a database from the network.
-//! `cargo deny` checks them, and reads the same file.
+//! `cargo deny` checks for vulnerabilities and also reads `deny.toml`.
 
 mod layering;
 mod licences;
@@ -120,7 +120,7 @@ mod tests {
         }
     }
 
-    /// A tree in which each edge is (from, to, kind).
+    /// Builds fake `cargo metadata` output. Each dependency edge is `(from, to, kind)`.
     pub(super) fn tree(packages: Vec<Package>, edges: &[(&str, &str, Option<&str>)]) -> Metadata {
         let edge = |(_, to, kind): &(&str, &str, Option<&str>)| Dependency {
             pkg: (*to).into(),

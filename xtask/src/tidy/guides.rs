@@ -1,7 +1,7 @@
 //! The guides for clients may only use names that exist in the protocol buffers.
 //!
-//! This finds methods, messages, fields and enumeration values that a change of the protocol buffers removed. `cargo
-//! xtask interop guides` runs the code of the guides, but needs Python and Node.
+//! This rule finds methods, messages, fields and enum values that the guides use but the protocol buffers no longer
+//! define. `cargo xtask interop guides` runs the code of the guides, but needs Python and Node.
 //!
 //! The rule checks a word in a code block if it appears where an API name can appear: after a dot, before a colon or an
 //! equals sign, or in capital letters with an underscore. The word must be a name in the protocol buffers, or a known
@@ -84,7 +84,7 @@ impl Names {
                 name
             }
             ["message" | "enum" | "oneof" | "rpc", name, ..] => name.split('(').next().unwrap_or(name),
-            // `type name = 1;`, `NAME = 1;`
+            // A field (`type name = 1;`) or an enum value (`NAME = 1;`).
             _ => match line
                 .split_once('=')
                 .and_then(|(left, _)| left.split_whitespace().last())
@@ -96,7 +96,8 @@ impl Names {
         self.all.insert(declared.trim_matches(['{', '}']).to_owned());
     }
 
-    /// Accepts also the JSON spelling of a field, and the name of a generated client class.
+    /// Returns whether `word` is an API name. Also accepts the JSON spelling of a field and the name of a generated
+    /// client class.
     fn contains(&self, word: &str) -> bool {
         let stub = word
             .strip_suffix("Stub")

@@ -24,7 +24,7 @@ pub(super) fn relative_links(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The relative targets of a document with their line numbers. Links in code do not count.
+/// The relative link targets of a document, with their line numbers. Links in code are ignored.
 fn targets(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let mut fenced = false;
@@ -65,7 +65,8 @@ fn relative(target: &str) -> Option<&str> {
     (!has_scheme && !path.is_empty()).then_some(path)
 }
 
-/// The target relative to the root. `None` if it is outside the repository.
+/// Resolves a link target to a path relative to the repository root. Returns `None` if the target is outside the
+/// repository.
 fn resolve(document: &str, target: &str) -> Option<String> {
     let mut parts: Vec<&str> = Vec::new();
     if !target.starts_with('/') {

@@ -1,4 +1,4 @@
-//! `cargo xtask tidy`: checks on the text of the repository that no compiler makes.
+//! `cargo xtask tidy`: checks the repository's text files against rules that the compiler does not enforce.
 //!
 //! Each rule is a function from a [`Tree`] of files to findings. A unit test runs all rules on the repository, so
 //! `cargo test` also reports their findings.
@@ -21,7 +21,7 @@ use crate::process;
 pub(crate) struct Tree {
     /// All files and folders, relative to the root of the repository.
     paths: BTreeSet<String>,
-    /// The contents of all files in UTF-8, by path.
+    /// The contents of all files that are valid UTF-8, by path.
     texts: BTreeMap<String, String>,
 }
 
@@ -88,8 +88,8 @@ impl Tree {
         tree
     }
 
-    /// The Rust sources without tests: files of test modules are left out, and an inline `mod tests` at the end of a
-    /// file is truncated.
+    /// Returns the Rust sources without test code. Skips the files of test modules and strips an inline `mod tests`
+    /// from the end of a file.
     pub(crate) fn sources(&self) -> impl Iterator<Item = (&str, &str)> {
         let is_test = |path: &str| path.split('/').any(|part| part == "tests" || part == "tests.rs");
         let sources = self.texts_ending_in(".rs").filter(move |(path, _)| !is_test(path));

@@ -1,4 +1,4 @@
-//! Rules for all files. The tables spell words in two parts, so that this file passes its own rules.
+//! Rules for all files. The tables split each forbidden word with `concat!`, so that this file passes its own rules.
 
 use super::{Finding, Tree};
 
@@ -70,11 +70,11 @@ pub(super) fn leftovers(tree: &Tree) -> Vec<Finding> {
     })
 }
 
-/// No file may contain a path of one machine or the host of a package registry. Lock files are not checked.
+/// No file may contain a machine-specific path or the host name of a package registry. Lock files are not checked.
 pub(super) fn foreign_places(tree: &Tree) -> Vec<Finding> {
     each_line(tree, |line| {
         let place = FOREIGN_PLACES.iter().find(|place| line.contains(*place))?;
-        Some(format!("`{place}` does not exist on every machine"))
+        Some(format!("`{place}` is a machine-specific path or registry host"))
     })
 }
 

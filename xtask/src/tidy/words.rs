@@ -1,14 +1,14 @@
 //! Words that the Rust sources may not contain. Tests and documents are not checked.
 //!
-//! The tables spell words in two parts, so that this file passes its own check.
+//! The tables split each forbidden word with `concat!`, so that this file passes its own check.
 
 use super::rules::{contains_word, finding};
 use super::{Finding, Tree};
 
-/// A word and the advice for its replacement. A word in lower case also matches with capital letters.
+/// A forbidden word and advice on how to replace it. A lowercase word matches case-insensitively.
 type Word = (&'static str, &'static str);
 
-/// Names that were replaced everywhere, so that they do not return. Add each renamed type, function or term.
+/// Retired names, forbidden so that they are not reintroduced. Add the old name of each renamed type, function or term.
 const RETIRED_NAMES: &[Word] = &[
     (
         concat!("hori", "zon"),
@@ -51,7 +51,7 @@ const RETIRED_NAMES: &[Word] = &[
     (concat!("tell", "_again"), "use `retry_resolve`"),
 ];
 
-/// Pronouns for persons. They hide which component acts.
+/// Personal pronouns, forbidden because they hide which component acts.
 const PRONOUNS: &[Word] = &[
     (concat!("wh", "o"), "name the component"),
     (concat!("whoe", "ver"), "name the component"),

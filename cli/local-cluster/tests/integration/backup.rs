@@ -1,4 +1,4 @@
-//! Consistent cuts of a real cluster. A cut stays readable although a node crashes, and it is deleted after use.
+//! Consistent cuts of a real cluster. A cut stays readable after a node crash, and it is deleted after use.
 
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Cut, KeyspaceSpec, RequestError};
@@ -84,7 +84,7 @@ async fn the_client_does_not_retry_a_failed_cut() {
     };
     client.admin().create_keyspace("orders", spec).await.unwrap();
     write_all(&client, "before").await;
-    // Some groups have no primary from now on, and they cannot elect another one.
+    // After this crash, some groups have no primary and cannot elect a new one.
     assert!(cluster.crash_node(NodeId(1)).await);
     let asked = Instant::now();
     let refused = client.cut(&[]).await.map(drop).unwrap_err();

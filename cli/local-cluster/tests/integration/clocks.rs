@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum time until clients can write after a clock was set.
 const RECOVERY: Duration = Duration::from_secs(5);
-/// Longer than groups keep the outcomes of writes, and much longer than the maximum transaction age.
+/// Longer than the retention period of write outcomes, and much longer than the maximum transaction age.
 const TWO_HOURS_MS: i64 = 2 * 3_600_000;
 
 /// The system clock with shifted wall time.

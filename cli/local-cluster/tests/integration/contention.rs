@@ -1,4 +1,4 @@
-//! Many transactions read one key, such as a configuration, and a client writes it now and then.
+//! Many transactions read one key, such as a configuration, while a client occasionally writes that key.
 
 use crate::support::World;
 use fulcrum_client::Error;
@@ -51,7 +51,8 @@ async fn puts_succeed_while_many_transactions_read_their_key() {
         attempts.get()
     );
     assert!(commits.get() > 0, "the puts starve the transactions");
-    // Each put invalidates the reads of all transactions in flight once. They must not abort each other as well.
+    // Each put aborts every transaction in flight once, by invalidating its read. The transactions must not also abort
+    // each other.
     let (commits, attempts) = (commits.get(), attempts.get());
     assert!(
         attempts < 2 * commits + (PUTS * READERS) as u32,

@@ -109,7 +109,7 @@ async fn a_forced_start_recovers_a_group_without_in_sync_replicas() {
 
 #[tokio::test]
 async fn only_a_live_replica_with_a_longer_log_prevents_a_forced_start() {
-    // With a shorter lease, live nodes could lose their lease on a busy machine.
+    // The node lease is long, because a live node on a busy machine could fail to renew a shorter one.
     let (mut cluster, client) = start(Mode::Sync, Duration::from_secs(8)).await;
     let users = client.keyspace("users");
     let primary = group(&client).await.primary.unwrap();

@@ -80,7 +80,8 @@ async fn a_temporary_cluster_deletes_its_directory() {
     assert!(LocalCluster::start(none).await.is_err());
 }
 
-/// `promote` must return only after the promotion. Its answer names the new primary, and every node agrees.
+/// `promote` must return only after the new primary has taken over. The response names the new primary, and every node
+/// must report the same primary.
 #[tokio::test]
 async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
     let folder = tempfile::tempdir().unwrap();
@@ -99,7 +100,7 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
         let before = client.admin().status(None).await.unwrap().groups[0].clone();
         let now = match client.admin().promote(group, None).await {
             Ok(now) => now,
-            // The group's backups are still learners.
+            // In the first round, the promotion can fail because the other replicas are still learners.
             Err(error) if round == 0 => {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 client
@@ -122,8 +123,8 @@ async fn a_promotion_returns_after_the_new_primary_has_taken_over() {
     assert_eq!(cluster.stop().await, []);
 }
 
-/// A planned hand-over loses nothing and opens no loss certificate.
-/// The failover report must say so, also after the old primary has recorded that it lost nothing.
+/// A planned hand-over loses no entries and opens no loss certificate. The failover report must stay empty, even after
+/// the old primary has recorded that it lost nothing.
 #[tokio::test]
 async fn a_planned_hand_over_reports_no_losses() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Tests of a whole cluster in one process. They form one program, because each further program costs build time.
+//! Tests of a whole cluster in one process. They form one test binary, because each additional binary adds build time.
 
 mod alter;
 mod backup;

@@ -1,5 +1,5 @@
-//! A failover during an outage of the metadata store. Groups that elect their primary by votes do not need the store.
-//! The others wait for it.
+//! A failover during an outage of the metadata store. `raft` and `paxos` groups elect a primary without the store.
+//! `sync` and `async` groups wait until the store is back.
 
 use crate::support::{GROUPS, TIMEOUT, start};
 use fulcrum_client::{Client, Config, KeyspaceSpec};

@@ -1,5 +1,5 @@
-//! Rebuild after the loss of a node, and drain of another one. Groups stay complete, no data is lost, and primaries are
-//! spread evenly.
+//! Rebuild after the loss of a node, and drain of another node. Groups regain all their replicas, no data is lost, and
+//! primaries are spread evenly.
 
 use fulcrum_client::{Client, Config, KeyspaceSpec};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
@@ -45,7 +45,7 @@ async fn cluster_state(cluster: &LocalCluster) -> ClusterState {
     cluster.store().placement_view().await.unwrap().cluster_state
 }
 
-/// Waits until the cluster state is as wanted, and returns it.
+/// Waits until the cluster state satisfies `wanted`. Returns that state.
 async fn until(cluster: &LocalCluster, what: &str, wanted: impl Fn(&ClusterState) -> bool) -> ClusterState {
     let began = Instant::now();
     loop {

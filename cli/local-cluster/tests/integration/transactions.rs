@@ -58,7 +58,7 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let refused = world.transactions.commit(other).await.unwrap_err();
     assert_eq!(refused, RequestError::TransactionIdReused { id });
     world.settled().await;
-    // The outcome must also be found by keys that the transaction did not write, in any group.
+    // The outcome query must succeed even if `first_written` is a key that the transaction did not write, in any group.
     let wrong = (0..16).map(|n| Some(key("stock", &format!("wrong{n}"))));
     for first_written in [Some(key("accounts", "a")), None].into_iter().chain(wrong) {
         let asked = OutcomeRequest {
@@ -87,7 +87,7 @@ async fn conditions_and_reads_are_validated() {
     let request = writes(vec![put("accounts", "a", "1"), put("stock", "x", "1")]);
     assert!(committed(&transactions.commit(request).await));
 
-    // A failed condition is an outcome and names its key.
+    // A failed condition is returned as an outcome, not as an error. The outcome names the key.
     let mut request = writes(vec![put("accounts", "a", "2"), put("stock", "x", "2")]);
     request.conditions = vec![
         condition("accounts", "a", Condition::Exists),
@@ -113,7 +113,7 @@ async fn conditions_and_reads_are_validated() {
     let never = transactions.outcome(asked(Some(key("stock", "x")))).await.unwrap();
     assert_eq!(never.outcome, TransactionOutcome::NotSeen);
 
-    // A changed read aborts the transaction. An unchanged one does not.
+    // The transaction aborts if a key that it read has changed. Unchanged keys cause no abort.
     let mut late = writes(vec![put("accounts", "a", "3"), put("stock", "y", "3")]);
     let seen = transactions.observe(late.id, &keys).await;
     late.reads = keys.iter().zip(&seen).map(|(key, seen)| check(key, seen)).collect();
@@ -130,7 +130,7 @@ async fn conditions_and_reads_are_validated() {
         [Some("1".into()), Some("4".into())]
     );
 
-    // A commit without writes reports whether its reads are from one moment.
+    // A commit without writes checks that its reads form a consistent snapshot.
     let only_reads = |seen: &[Observed]| CommitRequest {
         reads: keys.iter().zip(seen).map(|(key, seen)| check(key, seen)).collect(),
         ..writes(vec![])
@@ -236,7 +236,7 @@ async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     assert!(seen.iter().all(|one| one.value.is_none()), "{seen:?}");
 }
 
-/// A transaction of the maximum size must pass through every queue and message on its way.
+/// A transaction of the maximum size must fit the size limit of every queue and message on its path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_of_the_maximum_size_succeeds() {
     let world = World::new().await;
@@ -360,7 +360,7 @@ async fn a_disconnected_client_leaves_no_locks() {
     for number in 0..40_u64 {
         let name = format!("v{number}");
         let request = writes(vec![put("accounts", &name, "1"), put("stock", &name, "1")]);
-        // A separate connection, which breaks with the call.
+        // Each call has its own connection, so aborting the call also closes the connection.
         let transactions = Transactions::at(world.cluster.router_address());
         let call = tokio::spawn({
             let request = request.clone();
@@ -427,7 +427,7 @@ async fn metrics_count_transactions() {
         "fulcrum_coordinator_transactions_total{outcome=\"committed\"} 1",
         "fulcrum_coordinator_transactions_total{outcome=\"aborted\"} 1",
         "fulcrum_coordinator_aborts_total{cause=\"read_invalidated\"} 1",
-        // The stale transaction was also prepared, before its home group checked what it had read.
+        // The aborted transaction also counts as prepared. Its home group found the stale read only afterwards.
         "fulcrum_coordinator_phase_seconds_count{phase=\"prepare\"} 2",
         "fulcrum_coordinator_phase_seconds_count{phase=\"decide\"} 1",
         "fulcrum_coordinator_commit_rounds_sum 2",

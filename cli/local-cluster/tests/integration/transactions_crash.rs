@@ -19,7 +19,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum time that a transaction stays in doubt (see `docs/transactions.md`). It leaves some time for a busy machine.
+/// Maximum time that a transaction stays in doubt (see `docs/transactions.md`). It includes a margin for a busy
+/// machine.
 const DOUBT: Duration = Duration::from_secs(5);
 
 type CommitResult = Result<Committed, RequestError>;
@@ -33,7 +34,7 @@ enum LastCall {
     Unheard,
 }
 
-/// Lets `after` calls through. The coordinator crashes at the next one.
+/// A test double for `GroupClient` that forwards the first `after` calls. The coordinator crashes at the next call.
 struct CrashAfterCalls {
     groups: Arc<dyn GroupClient>,
     asked: AtomicUsize,
@@ -64,7 +65,7 @@ fn is_the_commit(step: &TransactionOperation) -> bool {
     matches!(step, TransactionOperation::Prepare(prepare) if prepare.decides())
 }
 
-/// Delays one kind of call until `open` is true.
+/// A test double for `GroupClient` that blocks the calls matching `holds` until `open` is true.
 struct CallGate {
     groups: Arc<dyn GroupClient>,
     holds: fn(&TransactionOperation) -> bool,
@@ -83,7 +84,7 @@ impl GroupClient for CallGate {
     }
 }
 
-/// The view of the cluster for coordinators that a test creates itself.
+/// The routing table for coordinators that a test creates itself. It follows the cluster map.
 struct ClusterView {
     table: Arc<RoutingTable>,
     _following: AbortOnDropHandle<()>,
@@ -98,7 +99,7 @@ impl ClusterView {
             table,
             _following: AbortOnDropHandle::new(following),
         };
-        // Tests use the primaries to find the node that they crash.
+        // Tests need to know the primaries to choose which node to crash.
         while !cluster_view.knows_all_primaries() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -165,7 +166,7 @@ async fn is_atomic(world: &World, keys: &[NamedKey], request: &CommitRequest, wh
         TransactionOutcome::Aborted(_) => assert_eq!(there, 0, "{what}: reported as aborted"),
         other => panic!("{what}: {other:?}"),
     }
-    // The client repeats the commit elsewhere and must receive the same outcome.
+    // The client retries the commit through another coordinator and must receive the same outcome.
     let again = world.transactions.commit(request.clone()).await;
     match again {
         Ok(Committed {
@@ -191,7 +192,7 @@ async fn die(cluster_view: &ClusterView, request: &CommitRequest, after: usize, 
     let until = Instant::now() + TIMEOUT;
     let commit = async {
         let _ = coordinator.commit(request.clone(), until).await;
-        // The client is answered before all participants are notified.
+        // The coordinator responds before it has notified all participants, so wait for its remaining calls.
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
     tokio::select! {
@@ -237,8 +238,8 @@ async fn transactions_stay_atomic_if_a_coordinator_crashes_at_any_step() {
         committed += usize::from(*died && there);
         aborted += usize::from(!there);
     }
-    // A commit takes two prepares, the commit at the home group, two resolves and a forget. The coordinator must have
-    // crashed before and after the decision.
+    // A commit takes two prepares, the commit at the home group, two resolves and a forget. The crash points must cover
+    // steps both before and after the decision.
     assert!(
         committed >= 5 && aborted >= 5,
         "committed {committed}, aborted {aborted}"
@@ -306,8 +307,8 @@ async fn transactions_stay_atomic_if_a_coordinator_and_a_primary_crash() {
     let mut world = World::new().await;
     let map = world.map().await;
     let cluster_view = ClusterView::of(&world).await;
-    // All other participants are prepared. In the first case the commit is never requested. In the second it is
-    // recorded, but the response is lost.
+    // All participants except the home group are prepared. In the first case, the commit is never sent to the home
+    // group. In the second, the home group records it, but the response is lost.
     for (name, after, last, victim) in [
         ("home, undecided", 2, LastCall::Unsent, 0),
         ("participant, decided", 2, LastCall::Unheard, 1),
@@ -360,8 +361,8 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
         };
         let (gate, commit) = held_before_the_decision(&cluster_view, &request).await;
         let reported = world.transactions.outcome(asked(false)).await.unwrap();
-        // The home group does not know the transaction yet. Without the first written key, all groups are asked, and
-        // the participants know the transaction.
+        // So far, only the participants other than the home group know the transaction. A query with `first_written`
+        // asks only the home group. A query without `first_written` asks all groups.
         let expected = match knows {
             true => TransactionOutcome::NotSeen,
             false => TransactionOutcome::Undecided,
@@ -387,7 +388,7 @@ async fn a_client_can_settle_an_undecided_transaction_without_its_first_key() {
     assert_eq!(world.transactions.outcome(unheard).await.unwrap_err().code(), "INVALID");
 }
 
-/// A node ends a wait for a lock after 600 ms. The router must retry until the lock is released.
+/// A node times out a lock wait after 600 ms. The router must retry until the lock is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plain_write_waits_for_a_lock_until_its_deadline() {
     let world = World::new().await;

@@ -81,7 +81,7 @@ async fn a_watch_reports_only_the_selected_keys() {
         .unwrap();
     assert_eq!(reported(&mut all).await, "a/2 = soon");
     tokio::time::sleep(Duration::from_millis(500)).await;
-    // Replicated time advances with the group's log entries. This key is in the same group.
+    // The expiry needs a new log entry to advance the group's replicated time. This key is in the same group as `a/2`.
     keys.put("{a/2}", "later").await.unwrap();
     let mut last = [reported(&mut all).await, reported(&mut all).await];
     last.sort();
@@ -122,7 +122,7 @@ async fn a_resumed_watch_has_no_gaps_and_no_repetitions() {
     assert_eq!(error.unwrap_err().code(), "INVALID");
 }
 
-/// The initial rows and all later changes must add up to the result of a scan.
+/// Applying all later changes to the initial rows must give the same result as a scan.
 #[tokio::test]
 async fn current_values_and_changes_add_up_to_the_state() {
     let (_cluster, client) = cluster("sync", 2).await;
@@ -182,7 +182,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
     };
     let finish = async {
         writer.await;
-        // The last entry of one group. The progress event that follows completes the other group.
+        // The reader stops at this write, the last entry of its group. The loop below catches up with the other group.
         keys.put("zzz", "end").await.unwrap();
     };
     tokio::join!(reader, finish);
@@ -294,8 +294,8 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
 }
 
-/// A transaction over several groups becomes visible in a group when the group resolves it, after the client was
-/// answered.
+/// A cross-group transaction becomes visible in a group when that group resolves it. This happens after the client has
+/// received the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;

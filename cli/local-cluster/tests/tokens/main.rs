@@ -1,5 +1,5 @@
 //! Tokens in a complete cluster: errors for unauthenticated callers, the effect of each right at every service, and the
-//! end of running streams.
+//! termination of open streams.
 
 mod streams;
 mod world;
@@ -121,7 +121,7 @@ async fn unauthenticated_callers_get_the_same_error_everywhere() {
     }
     assert_eq!(reported.len(), 1, "all errors must be equal");
 
-    // Internal services accept no client. Health and reflection accept every caller.
+    // Internal services reject all clients. The health and reflection services accept every caller.
     let token = format!("Bearer {good}");
     for header in [None, Some(token.as_str()), Some(&format!("Bearer {}", world.root))] {
         for status in internal_service_errors(&world, header).await {
@@ -204,7 +204,7 @@ async fn each_right_allows_the_same_operations_at_every_service() {
         reads_and_writes(&world.calls(at, &read), None, Some("a:write"), Some("a:write")).await;
         reads_and_writes(&world.calls(at, &write), Some("a:read"), None, Some("a:read")).await;
     }
-    // Only the router knows the group of every key, so allowed operations are executed there.
+    // Only the router can reach the group of every key, so allowed operations are tested there.
     at_the_router_only(&world.calls(world.router(), &read), None, Some("a:write")).await;
     at_the_router_only(&world.calls(world.router(), &write), Some("a:read"), None).await;
     reads_and_writes(&world.calls(world.router(), &both), None, None, None).await;

@@ -1,4 +1,4 @@
-//! Watches and pipelines must end when their token is revoked, expires or receives other rights.
+//! Watches and pipelines must end when their token is revoked, expires or has its rights changed.
 
 use super::world::{TokenClients, World, get, put, watch};
 use super::{message, needs};
@@ -65,7 +65,8 @@ async fn streams_end_with_their_token_at_every_service() {
     let (send, streams) = running(&calls).await;
     let elsewhere = world.calls(other_router, &text);
     let (send_elsewhere, streams_elsewhere) = loop {
-        // The other router learns of a new token by its watch on the metadata store.
+        // The other router learns of the new token through its watch on the metadata store, so retry until it accepts
+        // the token.
         if elsewhere.kv.clone().get(get("a")).await.is_ok() {
             break running(&elsewhere).await;
         }

@@ -39,13 +39,13 @@ impl Interceptor for TokenHeader {
 
 pub type WithToken = InterceptedService<Channel, TokenHeader>;
 
-/// Returns a channel to an address that sends this header.
+/// Returns a channel to `address` that sends `shown` as the `authorization` header.
 pub fn channel(address: SocketAddr, shown: Option<&str>) -> WithToken {
     let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
     InterceptedService::new(endpoint.connect_lazy(), TokenHeader(shown.map(str::to_owned)))
 }
 
-/// The clients of one token.
+/// The gRPC clients for all client services, authenticated with one token.
 #[derive(Clone)]
 pub struct TokenClients {
     pub kv: KvClient<WithToken>,

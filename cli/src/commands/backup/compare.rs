@@ -1,8 +1,8 @@
-//! Compares a restored keyspace with its backup. Both are read side by side in key order.
+//! Compares a restored keyspace with its backup. Both are read in lockstep, in key order.
 //!
-//! The restored keyspace can have other shard groups than the backup, so the records of the backup's groups are merged.
-//! Memory holds one block of each group and one page of the scan. Files are closed between blocks, because a backup can
-//! have more groups than a process may have open files.
+//! The restored keyspace can have different shard groups than the backup, so the comparison merges the records of the
+//! backup's groups. It keeps one block per group and one scan page in memory. It closes files between blocks, because
+//! the number of groups can exceed the open file limit.
 
 use super::restore::files;
 use crate::backup::KeyValueRecord;
@@ -25,11 +25,11 @@ const NAMED: usize = 20;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Differences {
-    /// Number of keys that agree.
+    /// Number of keys that are identical in the backup and the keyspace.
     pub(super) same: u64,
     /// Number of keys that only the backup has.
     pub(super) missing: u64,
-    /// Number of keys with another value or expiry time.
+    /// Number of keys whose value or expiry time differs from the backup.
     pub(super) changed: u64,
     /// Number of keys that only the keyspace has.
     pub(super) more: u64,
@@ -99,8 +99,8 @@ impl Differences {
 
 /// Compares a keyspace with its backup.
 ///
-/// The restore skips records that had expired when it began (`began_ms`). If the keyspace has such a key, the key
-/// counts as one that only the keyspace has.
+/// The restore skips records that had expired when it began (`began_ms`). If the keyspace contains such a key, the key
+/// counts as not in the backup.
 pub(super) async fn compare(
     folder: &Path,
     entry: &KeyspaceEntry,

@@ -1,9 +1,8 @@
 //! `fulcrum backup create`: makes a consistent cut and writes it to a directory, one shard group after another.
 //!
-//! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C stops it while the
-//! cut is being made. If nodes restart or the renewals do not reach them, the cut can be lost earlier. The command then
-//! starts again with a new cut, up to `TRIES` times in total. Reading runs ahead of compressing and writing by a few
-//! pages.
+//! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
+//! cut is being made. The cut can be lost early if nodes restart or miss the renewals. The command then starts again
+//! with a new cut, for up to `TRIES` attempts in total. Reading runs a few pages ahead of compression and writing.
 
 use super::print_summary;
 use crate::args::BackupCreateArgs;
@@ -30,18 +29,20 @@ use tokio_util::task::TaskTracker;
 /// Maximum number of cuts, including the first.
 const TRIES: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
-/// Range of the random part of the pause. It is much longer than the time needed to make a cut.
+/// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
+/// cut.
 const PAUSE_SPREAD_MS: u64 = 2_000;
 /// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
 const KEEP_EVERY: Duration = Duration::from_secs(15);
-/// Maximum wait at the end for the nodes to confirm the release, and again for the writers to finish.
+/// Timeout for each of the two final waits: for the nodes to confirm the release of the cut, and for the file writers
+/// to finish.
 const FAREWELL: Duration = Duration::from_secs(2);
 const PAGES_AHEAD: usize = 4;
 
 const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains each transaction completely \
                           or not at all, and every write that was acknowledged before the backup started";
-const OF_ASYNC: &str = "state of each group's primary near the time of the cut; writes that an earlier failover \
-                        lost are missing, and writes that a later failover loses can be included";
+const OF_ASYNC: &str = "state of each group's primary near the time of the cut; omits writes lost in an earlier \
+    failover, and may include writes lost in a later one";
 
 /// Creates a backup.
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
@@ -162,8 +163,8 @@ struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    /// Waits for these tasks, at most `FAREWELL` for each kind. Nodes drop the cut by themselves after 60 s, and a disk
-    /// can hang.
+    /// Waits for the release requests, then for the writers, at most `FAREWELL` each. The wait is bounded because nodes
+    /// drop the cut after 60 s anyway, and because a disk can hang.
     async fn come(&self) {
         self.farewells.close();
         self.writers.close();
@@ -171,12 +172,12 @@ impl BackgroundTasks {
             note("cannot notify the nodes that the backup has ended; they release its snapshots within 60 s");
         }
         if tokio::time::timeout(FAREWELL, self.writers.wait()).await.is_err() {
-            note("the disk does not respond; a file of the backup is still being written");
+            note("the disk is not responding; a backup file is still being written");
         }
     }
 }
 
-/// A consistent cut that was requested or exists. Dropping this value releases the cut.
+/// Guard for a consistent cut that has been requested or made. Dropping the guard releases the cut.
 ///
 /// The cut's id is chosen before the request. The cut can therefore be released even if the response never arrives.
 struct CutGuard {
@@ -323,7 +324,7 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
     }
 }
 
-/// What a writer produced for a group.
+/// The totals and data files that a `GroupWriter` wrote for one group.
 struct GroupOutput {
     keys: u64,
     bytes: u64,

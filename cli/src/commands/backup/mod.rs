@@ -43,7 +43,8 @@ fn damaged(folder: &Path, problems: &[Problem]) -> CliError {
     )
 }
 
-/// Prints a summary of a backup. The JSON output includes the duration `took`, the text output is `words`.
+/// Prints a summary of a backup. The JSON output includes the duration `took`. The closure `words` produces the text
+/// output.
 fn print_summary(
     context: &Context,
     manifest: &Manifest,

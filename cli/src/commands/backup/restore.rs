@@ -1,8 +1,8 @@
 //! `fulcrum backup restore`: writes a backup into keyspaces of a running cluster and reads everything back.
 //!
-//! The command checks the whole backup before it writes anything. It sets keys unconditionally, so an interrupted
-//! restore can be repeated with `--over-existing`. The target can have another number of shard groups, because each key
-//! is routed again.
+//! The command checks the whole backup before it writes anything. It writes keys unconditionally, so an interrupted
+//! restore can be repeated with `--over-existing`. The target can have a different number of shard groups, because each
+//! key is routed again.
 
 use super::compare::{Differences, compare};
 use super::verify::whole;
@@ -103,8 +103,8 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     }
     let mut restored = Vec::new();
     for (entry, name) in &chosen {
-        // Session consistency makes the comparison see all restored writes, on any replica and with any default level
-        // of the keyspace.
+        // Session consistency lets the comparison see all restored writes, regardless of the replica and of the
+        // keyspace's default level.
         let session = Session::new();
         let keyspace = client.keyspace(name.as_str()).in_session(&session).at(Level::Session);
         restored.push(restore(args, entry, name, &keyspace, stage).await?);

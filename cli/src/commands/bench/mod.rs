@@ -4,8 +4,8 @@
 //! `--pipeline DEPTH`, each client keeps that many operations in flight on one stream. Latencies cover only successful
 //! operations. Errors are counted by code. The reported staleness is the bound in the receipts.
 //!
-//! There is no open-loop load. A saturated cluster therefore looks better here than to callers that do not wait for
-//! responses.
+//! There is no open-loop mode. A saturated cluster therefore shows lower latencies here than it would under open-loop
+//! load.
 
 mod report;
 mod worker;

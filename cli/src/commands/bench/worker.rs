@@ -1,4 +1,4 @@
-//! A benchmark client, or one of the concurrent lanes of a pipelined client.
+//! A benchmark worker. It runs one client, or one of the concurrent operation loops of a pipelined client.
 
 use crate::args::ReadArgs;
 use crate::context::at_levels;
@@ -30,7 +30,7 @@ pub(super) struct BenchPlan {
     pub(super) read: ReadArgs,
 }
 
-/// Longer times are recorded as this value. This limits the memory of a histogram.
+/// Maximum recorded time. Longer times are clamped to it, which bounds the memory of a histogram.
 const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Histogram of times in microseconds, with three significant digits.
@@ -46,7 +46,7 @@ impl Default for Latency {
 
 impl Latency {
     fn record(&mut self, time: Duration) {
-        // `saturating_record` does not grow the histogram: everything above 2 us would count as 2 us.
+        // Use `record`, because `saturating_record` does not grow the histogram and would clamp every time to 2 us.
         let recorded = self.0.record(time.min(LONGEST).as_micros() as u64);
         debug_assert!(recorded.is_ok(), "a resizable histogram accepts every time");
     }

@@ -38,7 +38,7 @@ fn outcome_in_words(outcome: &TransactionOutcome) -> (&'static str, String) {
         ),
         TransactionOutcome::NotSeen => (
             "not_seen",
-            "its home group does not know the transaction; it may still be in flight".to_owned(),
+            "no record in its home group; the transaction may still be in flight".to_owned(),
         ),
         TransactionOutcome::Expired => (
             "expired",

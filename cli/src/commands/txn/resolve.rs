@@ -66,7 +66,7 @@ enum HomeGroup {
     Unknown(CliError),
 }
 
-/// Finds the home group by asking the groups where the transaction is in doubt.
+/// Finds the home group by looking for the transaction in the groups' lists of in-doubt transactions.
 async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, CliError> {
     let what = format!("cannot resolve transaction {id}");
     let which = ListInDoubt {

@@ -1,4 +1,5 @@
-//! The bank accounts of the demo. Every shard group of both keyspaces has some, and one transaction opens them all.
+//! The bank accounts of the demo. Every shard group of both keyspaces holds accounts. One transaction opens all of
+//! them.
 
 use crate::demo::plan::spec_of;
 use crate::demo::setup::create_and_wait;
@@ -15,7 +16,7 @@ const KEYSPACES: [&str; 2] = ["demo-current", "demo-savings"];
 const EACH: u64 = 1_000;
 /// Number of accounts per shard group.
 const OF_A_GROUP: usize = 2;
-/// Number of account names to try. It is large enough that every group gets its accounts.
+/// Number of candidate account names. It is large enough for every group to receive its accounts.
 const NAMES: u64 = 10_000;
 
 pub(super) struct Account {

@@ -1,5 +1,5 @@
-//! The clients of the bank. Some make transfers, others take statements. Each sends one request at a time and logs the
-//! responses.
+//! The clients of the bank. Some make transfers. The others take statements, which are consistent reads of all
+//! accounts. Each client sends one request at a time and logs the responses.
 
 use super::accounts::Accounts;
 use crate::demo::load::now;
@@ -35,7 +35,7 @@ pub(super) struct BankContext {
     pub(super) committed: AtomicU64,
 }
 
-/// What a client reports, or all clients after merging.
+/// Results of one client, or of all clients after merging.
 #[derive(Default)]
 pub(super) struct BankReport {
     pub(super) logs: Vec<BankLog>,
@@ -49,13 +49,13 @@ pub(super) struct BankReport {
     /// Number of transfers declined because the balance was too low.
     pub(super) declined: u64,
     pub(super) attempts: u64,
-    /// Number of repeated attempts, by the reason for the repetition.
+    /// Number of retries, by cause.
     pub(super) retries: BTreeMap<&'static str, u64>,
     /// Number of failed requests, by error code.
     pub(super) errors: BTreeMap<&'static str, u64>,
-    /// Number of transfers with an outcome that had to be looked up.
+    /// Number of transfers whose outcome was unknown and had to be looked up.
     pub(super) looked_up: u64,
-    /// How many of these lookups did not find the outcome.
+    /// Number of outcome lookups that did not find the outcome.
     pub(super) unknown: u64,
 }
 
@@ -160,7 +160,7 @@ pub(super) async fn transfers(context: Arc<BankContext>, client: Client, number:
     bank_report
 }
 
-/// Makes one transfer. The result contains whether the balance was sufficient.
+/// Makes one transfer. The `bool` in the result is true if the balance was sufficient.
 async fn transfer(accounts: &Accounts, client: &Client, one: Transfer) -> Result<TransactionResult<bool>, Error> {
     let (from, to) = (accounts.get(one.from), accounts.get(one.to));
     client
@@ -208,8 +208,8 @@ async fn look_up(bank_report: &mut BankReport, client: &Client, transaction: &Un
 pub(super) async fn statements(context: Arc<BankContext>, client: Client, number: u64) -> BankReport {
     let mut log = BankContext::log_of(number);
     let mut bank_report = BankReport::default();
-    // Clients with an even number read all accounts in one call. The others use two calls, and the commit checks that
-    // both saw the same state.
+    // Even-numbered clients read all accounts in one call. Odd-numbered clients use two calls, and the commit validates
+    // that both calls saw the same state.
     let in_one_call = number.is_multiple_of(2);
     while now() < context.until {
         let began = now();

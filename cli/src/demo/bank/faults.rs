@@ -20,11 +20,11 @@ const PRIMARY_AT: Duration = Duration::from_millis(1_500);
 const COORDINATOR_AT: Duration = Duration::from_millis(4_000);
 const NODE_BACK_AT: Duration = Duration::from_millis(5_000);
 const TICK: Duration = Duration::from_millis(50);
-/// Maximum time after the last transfer until no transaction is pending. A participant in doubt asks the home group for
-/// the decision within 4 s.
+/// Maximum wait after the last transfer for all pending transactions to finish. A participant with a transaction in
+/// doubt asks the home group for the decision within 4 s.
 const QUIET_WITHIN: Duration = Duration::from_secs(15);
 
-/// The faults and their effects.
+/// The injected faults and their effects.
 pub(super) struct BankIncidents {
     pub(super) node: NodeId,
     /// Number of the bank's groups that the crashed node led.
@@ -164,7 +164,7 @@ async fn watch(client: Client, until: u64) -> InDoubtStatistics {
     doubt
 }
 
-/// State after the load.
+/// Result of waiting for pending transactions after the load has ended.
 pub(super) struct SettledBank {
     /// Number of transactions that are in doubt or not resolved everywhere, plus the number of groups that did not
     /// answer.

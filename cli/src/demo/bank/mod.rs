@@ -1,13 +1,13 @@
 //! The bank: clients move money between accounts of two keyspaces while a primary and then the coordinator crash.
 //!
-//! A transfer reads and writes two random accounts, which are mostly in different shard groups. Other clients take
-//! statements: they read all accounts as of one moment. All clients use a router of their own, which crashes together
-//! with its coordinator. They then switch to the other router.
+//! A transfer reads and writes two random accounts, which are usually in different shard groups. Other clients take
+//! statements, which are consistent reads of all accounts. All clients share a second router, which crashes together
+//! with its coordinator. The clients then switch to the first router.
 //!
 //! The demo checks two guarantees:
 //!
-//! - The acknowledged transfers explain every statement, each applied completely and once. The total therefore never
-//!   changes. `fulcrum_checker::bank` checks this.
+//! - Every statement is consistent with applying each acknowledged transfer atomically and exactly once. The total
+//!   therefore never changes. `fulcrum_checker::bank` checks this.
 //! - No transaction stays in doubt for long after the load ends. The demo asks the cluster for pending transactions.
 //!
 //! The crashes come at fixed times, not at chosen steps of a commit. The tests in `cli/local-cluster/tests` and the

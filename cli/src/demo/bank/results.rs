@@ -17,11 +17,11 @@ pub(in crate::demo) struct BankResults {
     pub(super) total: u64,
     pub(super) took: Duration,
     pub(super) bank_report: BankReport,
-    /// Number of statements. `wrong_totals` is the number of those with a wrong sum.
+    /// Number of statements. `wrong_totals` counts the statements whose sum is wrong.
     pub(super) totals: usize,
     pub(super) wrong_totals: usize,
     pub(super) report: Report,
-    /// Descriptions of some violations.
+    /// Descriptions of a sample of the violations.
     pub(super) shown: Vec<String>,
     pub(super) incidents: BankIncidents,
     pub(super) quiet: SettledBank,
@@ -120,7 +120,8 @@ impl BankResults {
 
 #[cfg(test)]
 impl BankResults {
-    /// Returns results without violations. `size` determines the number of accounts and the latencies.
+    /// Returns sample results without violations, for tests. `size` determines the number of accounts and the
+    /// latencies.
     pub(in crate::demo) fn sample(size: u64) -> Self {
         BankResults {
             accounts: size as usize,

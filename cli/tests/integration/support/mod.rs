@@ -82,7 +82,7 @@ impl DevProcess {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Kills the process with SIGKILL. It cannot hand over primaries or flush data.
+    /// Kills the process with SIGKILL, so that the process cannot hand over primaries or flush data.
     #[allow(dead_code, reason = "only some tests use it")]
     pub fn kill(mut self) {
         self.child.kill().unwrap();

@@ -25,7 +25,7 @@ use transactions::FakeTransactions;
 
 pub mod transactions;
 
-/// Starts a server and connects a client to it.
+/// Starts a fake server and connects a client to it.
 pub async fn connected() -> (FakeServer, Client) {
     let fake = FakeServer::new(1);
     let address = fake.start().await;
@@ -54,7 +54,7 @@ impl Reaction {
     }
 }
 
-/// The server's state, shared with the test.
+/// The fake server's state, shared with the test.
 #[derive(Default)]
 pub struct ServerState {
     pub reactions: VecDeque<Reaction>,
@@ -68,7 +68,7 @@ pub struct ServerState {
     pub sessions: Vec<Option<v1::SessionToken>>,
     /// All received watch requests.
     pub watches: Vec<v1::WatchRequest>,
-    /// Messages for the next watches. After the messages of one watch, its stream breaks.
+    /// One script of messages for each future watch. The fake server sends a script's messages, then breaks the stream.
     pub scripts: VecDeque<Vec<v1::WatchResponse>>,
     pub requests: usize,
     pub opened: u64,

@@ -32,7 +32,7 @@ pub struct FakeTransactions {
     pub streams: usize,
     /// Whether the responses to outcome lookups are lost.
     pub forgetful: bool,
-    /// Whether outcomes include a second group.
+    /// Whether outcome lookups report two participants instead of one.
     pub spanning: bool,
     /// The transactions that are reported as in doubt.
     pub in_doubt: InDoubt,

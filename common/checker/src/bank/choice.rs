@@ -1,11 +1,11 @@
 //! Searches for the transfers that explain a difference of balances. Each transfer counts completely or not at all.
 //!
-//! This is a subset-sum problem with several dimensions. It takes exponential time in general, but is easy while few
-//! transfers are open. A budget limits the search, so the result can be "undecided".
+//! This is a multidimensional subset-sum problem. It takes exponential time in general, but is easy while few transfers
+//! are in flight or have an unknown outcome. A step budget limits the search, so the result can be "undecided".
 
 use std::collections::HashSet;
 
-/// Maximum number of sums to store for one account. Beyond it, the quick check for that account is skipped.
+/// Maximum number of subset sums that `is_reachable` stores for one account. Beyond this limit, it skips the account.
 const SUMS: usize = 20_000;
 
 /// A transfer between two different accounts.
@@ -47,11 +47,12 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
 
 struct ChoiceSearch<'a> {
     moves: &'a [Move],
-    /// Indices of the moves of each account.
+    /// For each account, the indices of the moves that involve it.
     of: Vec<Vec<usize>>,
     /// The remaining difference of each account.
     missing: Vec<i128>,
-    /// The total amount that undecided moves can add to each account. `can_take` is the amount that they can remove.
+    /// The total amount that undecided moves can add to each account. `can_take` is the total that they can remove from
+    /// it.
     can_bring: Vec<i128>,
     can_take: Vec<i128>,
     undecided: Vec<bool>,
@@ -155,7 +156,7 @@ impl<'a> ChoiceSearch<'a> {
         }
     }
 
-    /// Whether the remaining difference is within the range of the undecided moves.
+    /// Whether the account's remaining difference lies within what the undecided moves can add or remove.
     fn can_balance(&self, account: usize) -> bool {
         let missing = self.missing[account];
         -self.can_take[account] <= missing && missing <= self.can_bring[account]

@@ -25,8 +25,8 @@ pub enum Call {
         to: usize,
         /// The amount.
         amount: u64,
-        /// Whether the transfer was applied. If the application declined it, for example for lack of money, it has
-        /// failed.
+        /// Whether the transfer was applied. A transfer that the application declined, for example for lack of money,
+        /// counts as failed.
         outcome: TransactionOutcome,
     },
     /// A read-only transaction that returned the balances of all accounts.
@@ -49,7 +49,7 @@ pub struct BankOperation {
     pub call: Call,
 }
 
-/// The transactions of one client. Only this client writes to it.
+/// The transactions of one client. Only that client writes to this log.
 #[derive(Clone, Debug)]
 pub struct BankLog {
     client: ClientId,

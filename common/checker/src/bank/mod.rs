@@ -5,15 +5,15 @@
 //!
 //! - the opening balances,
 //! - every transfer that was acknowledged before the statement began,
-//! - some of the transfers that were open during the statement or whose outcome is unknown.
+//! - some of the open transfers: those that overlap the statement in time or have an unknown outcome.
 //!
 //! These rules imply the correct total. A transfer with an unknown outcome counts as applied once a statement cannot be
 //! explained without it. All later statements must then include it. A failed transfer must never be visible. The last
 //! statement of a run is taken after all load has ended. It shows transfers that were lost or applied twice.
 //!
 //! This check is weaker than [`serializability`](crate::serializability), because it does not verify the order of
-//! transfers. Among the transfers that were open during a statement, it accepts a later one without an earlier one. It
-//! never finds a violation in a correct history. Its advantage is that it sees balances as an application does.
+//! transfers. If two transfers were open during a statement, the statement may include the later one without the
+//! earlier one. The check has no false positives. Its advantage is that it sees balances as an application does.
 
 mod choice;
 mod ledger;
@@ -37,12 +37,13 @@ const SMALL_BUDGET: u64 = 1_000;
 const UNDECIDED_MAX: usize = 10;
 /// Maximum number of transfers that are tested as the cause of a violation. The newest are tested first.
 const SUSPECTS: usize = 500;
-/// Maximum number of violations that are explained. One lost transfer makes every later statement a violation.
+/// Maximum number of violations that the report explains. The limit is needed because one lost transfer makes every
+/// later statement a violation.
 const EXPLAINED: usize = 10;
 /// Maximum number of accounts named in an explanation.
 const NAMED: usize = 4;
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Number of checked statements.
@@ -75,11 +76,12 @@ pub fn check(ledger: &Ledger) -> Report {
 
 struct Judge<'a> {
     ledger: &'a Ledger,
-    /// Balances after all settled transfers.
+    /// Balances after all settled transfers: those known to be applied before the current statement began.
     settled: Vec<i128>,
     /// Transfers that are not settled, by start time and index in the ledger. Failed transfers are not included.
     open: BTreeMap<(u64, usize), Move>,
-    /// When each transfer is known to be applied: at its acknowledgement, or at the end of a statement that proves it.
+    /// The time by which each transfer is known to be applied: its acknowledgement, or the end of a statement that
+    /// proves it.
     known: BinaryHeap<Reverse<(u64, usize)>>,
     /// Transfers with an unknown outcome that statements have proved to be applied.
     shown: HashSet<usize>,
@@ -150,7 +152,7 @@ impl<'a> Judge<'a> {
             }
             self.known.pop();
             let key = (self.ledger.operations()[place].invoked, place);
-            // The transfer may already be settled, if a statement proved it before its acknowledgement.
+            // The transfer may already be settled: a statement can prove it applied before its acknowledgement arrives.
             if let Some(one) = self.open.remove(&key) {
                 self.settled[one.from] -= one.amount;
                 self.settled[one.to] += one.amount;
@@ -167,8 +169,8 @@ impl<'a> Judge<'a> {
         Some(format!("shows no balance of {}", self.ledger.name(missing)))
     }
 
-    /// Marks transfers as known if the statement cannot be explained without them. These transfers happened before the
-    /// statement ended.
+    /// Records a transfer as applied by `end`, the end of the statement, if the statement cannot be explained without
+    /// that transfer.
     fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
         for &n in chosen {
             let others: Vec<Move> = moves

@@ -57,7 +57,7 @@ impl BankOperation {
         self.returned.is_some_and(|end| end < other.invoked)
     }
 
-    /// Same as `precedes`, but only if one of the two operations is a statement.
+    /// Same as `precedes`, but returns false unless at least one of the two operations is a statement.
     fn precedes_around_statement(&self, other: &Self) -> bool {
         let is_statement = |o: &Self| matches!(o.call, Call::Statement { .. });
         self.precedes(other) && (is_statement(self) || is_statement(other))
@@ -79,7 +79,8 @@ fn judge(operations: &[BankOperation]) -> (Ledger, Report) {
     (ledger, report)
 }
 
-/// Returns the names of the violations. Checks that the checker does not report a correct ledger.
+/// Returns the property names of the reported violations. Asserts that the checker reports none if the brute-force
+/// check accepts the ledger.
 fn broken(operations: &[BankOperation]) -> Vec<&'static str> {
     let report = judge(operations).1;
     assert!(
@@ -255,8 +256,8 @@ fn a_search_without_budget_is_undecided() {
     assert!(matches!(choose(&[2, -2, 0], &moves, 1_000), Choice::Made(_)));
 }
 
-/// The definition of a correct ledger: some order of all acknowledged transfers, all statements and some unknown
-/// transfers explains every balance.
+/// Brute-force reference check. A ledger is correct if some order of all acknowledged transfers, all statements and a
+/// subset of the unknown transfers explains every balance.
 fn has_an_order(operations: &[BankOperation]) -> bool {
     has_an_order_by(operations, BankOperation::precedes)
 }
@@ -384,8 +385,8 @@ fn with_several_statements_no_violation_is_false_and_few_are_missed() {
     );
 }
 
-/// Creates 50,000 operations on 100 accounts with amounts of up to `amounts`. Every tenth operation is a statement. One
-/// transfer in 200 has an unknown outcome.
+/// Creates 50,000 operations on 100 accounts. `amounts` is the maximum amount of a transfer. Every tenth operation is a
+/// statement. One transfer in 200 has an unknown outcome.
 fn large(amounts: u64) -> Vec<BankOperation> {
     let mut rng = Rng(3);
     let mut balances = [100_i64; 100];

@@ -1,5 +1,5 @@
-//! A direct implementation of the definition, for histories of a few operations. It tries every order of every subset
-//! that contains all operations known to have taken effect. It shares no code with the real checker.
+//! A brute-force linearizability check, for histories of a few operations. It tries every order of every subset that
+//! contains all operations known to have taken effect. It shares no code with the real checker.
 
 use crate::history::{Call, Condition, Operation, Outcome, Seen, ValueId};
 use fulcrum_types::Index;
@@ -42,7 +42,8 @@ fn missing_before(operations: &[&Operation], used: &[bool], j: usize, i: usize) 
     !used[j] && operations[j].precedes(operations[i])
 }
 
-/// Replays an order. The version of each write is a variable that responses can fix. Fixed versions must increase.
+/// Replays the operations in this order and returns whether every response is legal. The version of a write is unknown
+/// until a response determines it. Known versions must increase.
 fn is_legal(order: &[&Operation]) -> bool {
     let mut versions: Vec<Option<Index>> = Vec::new();
     let mut value: Option<ValueId> = None;

@@ -4,10 +4,9 @@
 //! Sources: Herlihy and Wing, *Linearizability* (1990). They also prove that keys can be checked separately. The search
 //! follows Lowe, *Testing for linearizability* (2017).
 //!
-//! Versions are part of the checked object (`register`). They leave only one possible order for acknowledged writes, so
-//! long histories are easy to check. The search verifies that this order respects real time and explains every
-//! response. Without versions, the problem takes exponential time in general, and the result can be
-//! [`Verdict::Undecided`].
+//! The model (`register`) includes versions. Versions leave only one possible order for acknowledged writes, so long
+//! histories are easy to check. The search verifies that this order respects real time and explains every response.
+//! Without versions, the problem takes exponential time in general, and the result can be [`Verdict::Undecided`].
 //!
 //! The check covers all writes, all compare-and-sets, and reads at level `linearizable`. A write with an unknown
 //! outcome may take effect at any time after its start, even after all other operations, or never. A failed write never
@@ -31,10 +30,10 @@ use register::State;
 use search::{Ending, Stuck, search};
 use std::fmt;
 
-/// Maximum number of configurations to try for one key. Beyond it, the key counts as undecided.
+/// Maximum number of search configurations to try for one key. Beyond this limit, the key counts as undecided.
 pub const BUDGET: u64 = 2_000_000;
 
-/// Maximum number of other operations that an explanation names.
+/// Maximum number of related operations or register states that the explanation of a violation lists.
 const NAMED: usize = 12;
 
 const PROPERTY: &str = "linearizability";
@@ -53,7 +52,7 @@ pub enum Verdict {
     },
 }
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Number of checked keys.
@@ -119,8 +118,8 @@ fn explain_shared(SharedVersion(first, second, version): &SharedVersion, key: &B
     Violation::new(PROPERTY, vec![*first, *second], why).on_key(key)
 }
 
-/// Explains a violation: the operation that does not fit, the possible earlier states of the register, the writes that
-/// produced them, and the other open operations.
+/// Explains a violation. Names the operation that no order explains, the possible register states before it, the writes
+/// that produced those states, and the other open operations.
 fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuck) -> Violation {
     let culprit = &operations[stuck.place];
     let held: Vec<String> = stuck.before.iter().take(NAMED).map(ToString::to_string).collect();

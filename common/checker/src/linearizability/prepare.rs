@@ -12,7 +12,7 @@ pub(super) struct Op {
     /// Index in the history.
     pub(super) place: usize,
     pub(super) invoked: u64,
-    /// When it must have taken effect. `None` for a write with an unknown outcome.
+    /// The time by which the operation must have taken effect. `None` for a write with an unknown outcome.
     pub(super) deadline: Option<u64>,
     pub(super) action: Action,
     /// For a write with an unknown outcome: an earlier identical write. The two are interchangeable, so the earlier one
@@ -23,14 +23,15 @@ pub(super) struct Op {
 /// The operations of one key, sorted by their start time.
 pub(super) struct Prepared {
     pub(super) ops: Vec<Op>,
-    /// Versions of the ranked writes, in increasing order.
+    /// Versions of the ranked writes (the writes with a known version), in increasing order.
     pub(super) ranked: Vec<Index>,
 }
 
 /// Two writes with the same version, as indices in the history.
 pub(super) struct SharedVersion(pub(super) usize, pub(super) usize, pub(super) Index);
 
-/// Selects the operations at `places` that linearizability covers.
+/// Prepares the operations at the history indices `places` for the search. Skips operations that the linearizability
+/// check does not cover.
 pub(super) fn prepare(operations: &[Operation], places: &[usize]) -> Result<Prepared, SharedVersion> {
     let mut ops: Vec<Op> = places
         .iter()
@@ -87,7 +88,7 @@ fn op(place: usize, operation: &Operation) -> Option<Op> {
     })
 }
 
-/// What the responses reveal about the writes of a key, and which states some operation requires.
+/// What the responses reveal about the writes of a key, and which register states the operations require.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Evidence {
     values: BTreeSet<ValueId>,
@@ -99,9 +100,9 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Collects the evidence from all operations that took effect, and from writes with an unknown outcome that other
-    /// operations need. A valid order stays valid without the unknown writes that no operation needs. The requirements
-    /// of those writes are therefore ignored.
+    /// Collects the evidence from all operations that took effect, and from each unknown-outcome write that another
+    /// operation may depend on. Ignores the remaining unknown-outcome writes, because a valid order stays valid without
+    /// them.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));
         loop {
@@ -153,7 +154,7 @@ impl Evidence {
                 }
             }
             (None, Some(Condition::Absent)) => self.presence = true,
-            // Any other value or version satisfies this operation.
+            // The condition may have failed because the key was absent, or because it had any other value or version.
             (None, _) => (self.presence, self.absence) = (true, true),
         }
     }
@@ -167,8 +168,8 @@ impl Evidence {
     }
 }
 
-/// Assigns versions to writes whose version is unknown. If only one such write can have produced a value, the write
-/// gets the version that a read returned with this value.
+/// Infers missing versions of writes from reads. If a read returned a value that only one write of unknown version can
+/// have produced, that write gets the version of the read.
 fn attribute_versions(ops: &mut [Op], evidence: &Evidence) {
     let mut reported: BTreeSet<Index> = BTreeSet::new();
     let mut open: BTreeMap<ValueId, Vec<usize>> = BTreeMap::new();
@@ -218,8 +219,8 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
     Ok(order.into_iter().map(|(version, _)| version).collect())
 }
 
-/// Gives the same value to all writes with an unknown outcome whose values never appear in a response. They become
-/// interchangeable.
+/// Gives one common value to all unknown-outcome writes whose values never appear in a response. This makes these
+/// writes interchangeable.
 fn merge_unseen_values(ops: &mut [Op], evidence: &Evidence) {
     let mut unseen = None;
     for op in ops.iter_mut().filter(|o| o.deadline.is_none()) {

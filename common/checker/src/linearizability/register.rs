@@ -1,7 +1,7 @@
-//! The sequential object of the check: a register whose writes have increasing versions.
+//! The sequential specification for the check: a register whose writes have increasing versions.
 //!
-//! Most responses contain a version. Each write of a key must have a greater version than the previous one. An unknown
-//! version stays open until a response determines it.
+//! Each write of a key must have a greater version than the previous one. Most responses contain a version. If a
+//! write's response does not, its version stays unknown until another response determines it.
 
 use crate::history::{Condition, Seen, ValueId};
 use fulcrum_types::Index;
@@ -15,7 +15,7 @@ pub(super) struct State {
     pub(super) version: Option<Index>,
     /// The greatest version known so far.
     pub(super) floor: Index,
-    /// Number of ranked writes that have taken effect.
+    /// Number of ranked writes (writes with a known version) that have taken effect.
     pub(super) rank: u32,
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Transition {
     Illegal,
     /// The state does not change, so the action can take effect immediately.
     Silent,
-    /// The register changes, or an open version becomes known.
+    /// The register changes, or its unknown version becomes known.
     Moves(State),
 }
 
@@ -97,7 +97,7 @@ impl State {
         })
     }
 
-    /// Returns the state in which `condition` holds. This may determine an open version. Returns `None` if the
+    /// Returns the state in which `condition` holds. This may determine an unknown version. Returns `None` if the
     /// condition cannot hold.
     fn require(self, condition: Option<Condition>, ranked: &[Index]) -> Option<State> {
         match condition {
@@ -109,7 +109,7 @@ impl State {
         }
     }
 
-    /// Whether `condition` holds for every possible value of an open version.
+    /// Whether `condition` certainly holds, even if the register's version is unknown.
     fn surely(self, condition: Condition) -> bool {
         match condition {
             Condition::VersionIs(version) => self.value.is_some() && self.version == Some(version),

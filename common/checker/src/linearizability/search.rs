@@ -1,10 +1,10 @@
 //! The search for a valid order: just-in-time linearization over sets of configurations.
 //!
-//! The search visits the starts and ends of operations in order of time. A configuration describes one way in which the
-//! operations so far can have taken effect. It contains the state of the register and the open operations that have
-//! already taken effect. When an operation ends, it must have taken effect. The search then extends every configuration
-//! that still lacks the operation. It tries all orders of open operations in which this operation comes last. If no
-//! configuration remains, no order explains the history.
+//! The search visits the starts and ends of operations in order of time. An operation is open between its start and its
+//! end. A configuration describes one way in which the operations so far can have taken effect. It contains the state
+//! of the register and the open operations that have already taken effect. When an operation ends, it must have taken
+//! effect. The search then extends every configuration that still lacks the operation. It tries all orders of open
+//! operations in which this operation comes last. If no configuration remains, no order explains the history.
 //!
 //! Six rules keep the sets small, usually at one configuration. None of them changes the verdict:
 //!
@@ -13,8 +13,8 @@
 //!   impossible.
 //! - Of several identical writes with unknown outcomes, the earliest goes first.
 //! - A write with an unknown outcome and an unknown version takes effect only immediately before an operation that is
-//!   impossible without it. If no operation up to the next write needs the unknown write, the search omits it, because
-//!   versions only have to increase. Otherwise, the write can wait until the first operation that needs it.
+//!   impossible without it. If no operation needs this write before the next write, the search can omit it, because
+//!   versions may have gaps. Otherwise, the search can delay it until the first operation that needs it.
 //! - A configuration is dropped if it makes an open operation impossible, because that operation saw a version that has
 //!   already been replaced.
 //! - A configuration is dropped if another configuration dominates it. The dominating configuration has the same state,
@@ -51,7 +51,7 @@ pub(super) struct Stuck {
     pub(super) place: usize,
     /// Possible states of the register before this operation.
     pub(super) before: Vec<State>,
-    /// Other operations that were open when it ended, as indices in the history.
+    /// Other operations that were open when this operation ended, as indices in the history.
     pub(super) open: Vec<usize>,
 }
 
@@ -123,7 +123,7 @@ struct Searcher<'a> {
     prepared: &'a Prepared,
     /// Operations that have started and not ended.
     open: Vec<u32>,
-    /// An open operation that some configuration of this step has made impossible.
+    /// An open operation that became impossible in some configuration during the last call of `finish`.
     hopeless: Option<u32>,
     budget: u64,
 }
@@ -228,8 +228,8 @@ impl Searcher<'_> {
         successors
     }
 
-    /// After an optional write has changed the state from `before` to `after`, applies the operations that were
-    /// impossible without it.
+    /// Applies the open operations that an optional write (see `is_optional`) has made possible. The write changed the
+    /// state from `before` to `after`.
     fn serve_the_needy(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
         for op in self.untaken(after) {
             if !matches!(self.step(before, op), Transition::Illegal) {

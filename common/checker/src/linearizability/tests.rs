@@ -1,5 +1,5 @@
-//! Tests the checker with correct and incorrect histories, and compares it to the definition on thousands of small
-//! random ones.
+//! Tests the checker with correct and incorrect histories, and compares it to a brute-force check on thousands of small
+//! random histories.
 
 use super::*;
 use crate::history::{Call, Condition, Outcome, Seen, ValueId};
@@ -283,7 +283,7 @@ impl Atomic {
         Outcome::Written { version }
     }
 
-    /// Changes one response.
+    /// Changes the response of one random operation.
     fn mutate(&mut self, operations: &mut [Operation]) {
         let count = u64::try_from(operations.len()).expect("small");
         let at = usize::try_from(self.rng.below(count)).expect("small");
@@ -357,7 +357,7 @@ fn the_checker_agrees_with_the_definition() {
     );
 }
 
-/// Clients that learn the outcome of only some of their writes, all on one key.
+/// All clients use one key and learn the outcome of only some of their writes.
 #[test]
 fn busy_keys_with_many_unknown_outcomes_are_decided() {
     let mut undecided = Vec::new();

@@ -166,7 +166,7 @@ fn a_long_fork_is_found() {
 
 #[test]
 fn a_long_fork_is_reported_without_the_cycles_around_it() {
-    // The path from #0 around the fork and back visits #1 twice.
+    // The closed path from #0 through the long fork visits #1 twice, so it is not a simple cycle.
     let component = [
         during("p= q=1"),
         during("p+1 r+1 s=1 t="),

@@ -15,7 +15,8 @@ pub enum Anomaly {
     Internal,
     /// Two reads of a list disagree on the order of its elements.
     IncompatibleOrders,
-    /// A transaction has seen an intermediate state of another one: an append that was not the last one to that key.
+    /// A transaction has seen an intermediate state of another one: a list that ends with an append that was not the
+    /// writer's last append to that key.
     IntermediateRead,
     /// A later read of the list lacks an acknowledged append.
     LostAppend,
@@ -30,7 +31,8 @@ pub enum Anomaly {
     ReadSkew,
     /// Readers disagree about the order of events. The cycle has several rw edges, none of them adjacent.
     LongFork,
-    /// Each transaction has read data that the other one changed. The cycle has adjacent rw edges.
+    /// Each transaction has read data that another transaction in the cycle then changed. The cycle has adjacent rw
+    /// edges.
     WriteSkew,
     /// The history is serializable, but only in an order that contradicts real time. Examples: stale reads, reads from
     /// the future.

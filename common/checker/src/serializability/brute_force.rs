@@ -1,4 +1,4 @@
-//! A direct implementation of the definition, for a few transactions. It tries every order of every subset that
+//! A brute-force check of strict serializability, for a few transactions. It tries every order of every subset that
 //! contains all acknowledged transactions. It shares no code with the real checker.
 
 use crate::transactions::{Element, Step, Transaction, TransactionKey, TransactionOutcome};
@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 type Store = BTreeMap<TransactionKey, Vec<Element>>;
 
-/// Whether some serial order explains everything that its transactions have seen. It must contain all acknowledged
-/// transactions and can contain unknown ones.
+/// Whether some serial order explains every read of the transactions in it. The order must contain all acknowledged
+/// transactions and may contain those with an unknown outcome.
 pub(super) fn is_strictly_serializable(transactions: &[Transaction]) -> bool {
     let counts = |t: &&Transaction| t.outcome != TransactionOutcome::Failed;
     let transactions: Vec<&Transaction> = transactions.iter().filter(counts).collect();

@@ -1,14 +1,14 @@
 //! Finds cycles of dependencies and classifies them as anomalies.
 //!
-//! Finding out whether there is a cycle is exact and takes linear time. The reported cycle should be simple and short.
-//! In each strongly connected component, the search first tries ww edges only, then ww and wr edges, then one rw edge,
-//! and then several rw edges that are not adjacent. The last two need one search per rw edge. A budget limits them. If
-//! it is used up, the search reports any short cycle.
+//! Cycle detection is exact and takes linear time. The reported cycle should be simple and short. In each strongly
+//! connected component, the search first tries ww edges only, then ww and wr edges, then one rw edge, and then several
+//! rw edges that are not adjacent. The last two stages need one search per rw edge, so a budget limits them. If the
+//! budget is used up, the search reports any short cycle.
 //!
-//! The graph needs no edges for real time. If a cycle has two real-time edges, one of them can always be avoided: if a
-//! ended before b began, and c ended before d began, then a ended before d began, or c ended before b began. A cycle
-//! that needs real time therefore needs only one such edge. This edge leads from a to b, where a ended before b began,
-//! but the dependencies order b before a.
+//! The graph needs no edges for real time. Suppose a cycle has two real-time edges: a ended before b began, and c ended
+//! before d began. Then a ended before d began, or c ended before b began, so one edge can replace both. A cycle that
+//! needs real time therefore needs only one such edge. This edge leads from a to b, where a ended before b began, but
+//! the dependencies order b before a.
 
 use super::anomaly::Anomaly;
 use super::graph::{Edge, Graph, Kind, Tangles};
@@ -17,9 +17,10 @@ use std::collections::VecDeque;
 
 /// Maximum number of edges to visit in the search for simple cycles.
 const BUDGET: u64 = 20_000_000;
-/// Maximum number of nodes of a component from which to search for a short cycle.
+/// Maximum number of start nodes per component in the search for a short cycle.
 const STARTS: usize = 16;
-/// Maximum number of real-time violations to search for a cycle. Further ones are only counted.
+/// Maximum number of real-time violations for which the search finds a cycle to report. Further violations are only
+/// counted.
 const LATE_ENDS: usize = 64;
 
 /// A cycle. Each edge starts where the previous one ends. If real time closes the cycle, that last edge is omitted.
@@ -33,7 +34,7 @@ pub(super) struct Cycle {
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) cycles: Vec<Cycle>,
-    /// Number of further real-time violations. In each, a ended before b began, but the dependencies order b before a.
+    /// Number of real-time violations that are only counted and have no entry in `cycles`.
     pub(super) more_late: usize,
 }
 
@@ -61,8 +62,8 @@ type PathNode = (usize, bool);
 
 struct CycleSearch<'a> {
     graph: &'a Graph,
-    /// How each state was last reached: the number of the search, the index of the edge, and whether the path had
-    /// entered the previous node by an rw edge.
+    /// How the search last reached each `PathNode`: the number of the search, the index of the edge, and whether the
+    /// path had entered the previous node by an rw edge.
     reached: Vec<(u32, usize, bool)>,
     number: u32,
     budget: u64,
@@ -78,7 +79,7 @@ impl<'a> CycleSearch<'a> {
         }
     }
 
-    /// Reports one cycle for each component, unless a part of it has already been reported.
+    /// Reports one cycle for each component. Skips a component if it overlaps one that was already reported.
     fn in_tangles(&mut self, tangles: &Tangles, kinds: u8, tangled: &mut [bool], found: &mut Found) {
         for members in tangles.members().iter().filter(|m| m.len() > 1) {
             let fresh = !members.iter().any(|&node| tangled[node]);
@@ -119,7 +120,7 @@ impl<'a> CycleSearch<'a> {
         best
     }
 
-    /// Returns the shortest cycle with one rw edge, or a lost update that no read has seen.
+    /// Returns the shortest cycle with one rw edge, or a lost update between two appends that no read has seen.
     fn with_one_rw(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for edge in rw {
@@ -163,8 +164,8 @@ impl<'a> CycleSearch<'a> {
         None
     }
 
-    /// Returns the shortest path from a state to a node. The path has at least one edge, and its last edge is not an rw
-    /// edge.
+    /// Returns the shortest path from `from` to the node `to`. The path has at least one edge, and its last edge is not
+    /// an rw edge.
     fn shortest(
         &mut self,
         from: PathNode,
@@ -233,8 +234,8 @@ pub(super) fn name(edges: &[Edge]) -> Anomaly {
         .collect();
     let count = rw.iter().filter(|is_rw| **is_rw).count();
     let behind_each_other = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
-    // If no read has seen two appends, either of them can be the first. Several rw edges on one key are then equivalent
-    // to one rw edge and some ww edges.
+    // If two appends appear in no read, either of them can be the first. Several rw edges on one key are then
+    // equivalent to one rw edge and some ww edges.
     let writes_one_key = || edges.iter().all(|e| e.key == edges[0].key && e.kind != Kind::Wr);
     match count {
         0 if edges.iter().any(|e| e.kind == Kind::Wr) => Anomaly::CircularInformationFlow,
@@ -246,7 +247,7 @@ pub(super) fn name(edges: &[Edge]) -> Anomaly {
     }
 }
 
-/// Joins the two halves of each edge that leads through the node of a key.
+/// Merges the two halves of each rw edge that passes through a key's extra node (see `Kind::Unseen`).
 fn joined(edges: &[Edge]) -> Vec<Edge> {
     let first = edges.iter().position(|e| e.kind != Kind::Unseen).unwrap_or(0);
     let mut joined: Vec<Edge> = Vec::with_capacity(edges.len());
@@ -291,8 +292,9 @@ fn against_real_time(
             found.more_late += 1;
             continue;
         };
-        // Do not mark the transaction that began later, because it may have missed other transactions too. Violations
-        // through the other transactions of this cycle count as the same finding.
+        // Do not mark the transaction that began later, because it may also have missed the writes of other
+        // transactions. Mark the rest of the cycle, so that violations through those transactions count as the same
+        // finding.
         for edge in &edges {
             shown[edge.to] = true;
         }

@@ -1,4 +1,4 @@
-//! Describes cycles in words: the transactions, and the key and element behind each dependency.
+//! Describes cycles in words: the transactions, and the key and element that cause each dependency.
 
 use super::anomaly::Anomaly;
 use super::cycles::Cycle;

@@ -1,4 +1,4 @@
-//! Collects violations. Only the first ones of each anomaly are explained. The others are counted.
+//! Collects violations. The first 10 violations of each anomaly get an explanation. Later ones are only counted.
 
 use super::anomaly::Anomaly;
 use crate::transactions::TransactionKey;

@@ -1,7 +1,8 @@
 //! The dependency graph: ww, wr and rw edges of all keys, and their strongly connected components.
 //!
 //! An append that no read has seen comes after every list that was read. Every reader of the longest list needs an edge
-//! to each such append. These edges lead through one extra node per key, so that their number grows linearly.
+//! to each such append. These edges pass through one extra node per key, so that the number of edges grows only
+//! linearly.
 
 use super::order::Order;
 use std::collections::HashSet;
@@ -13,9 +14,9 @@ pub(super) enum Kind {
     Ww,
     /// The second transaction read an append of the first.
     Wr,
-    /// The first transaction read the list without an append of the second.
+    /// The first transaction read the list and did not see an append of the second.
     Rw,
-    /// The second half of an rw edge: from the node of a key to an append that no read has seen.
+    /// The second half of an rw edge: from a key's extra node to a transaction whose append no read has seen.
     Unseen,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Edge {
     pub(super) to: usize,
     pub(super) kind: Kind,
     pub(super) key: usize,
-    /// The version of the key at this edge: the number of elements before it.
+    /// The version of the key at this edge, as the length of its list.
     pub(super) version: usize,
 }
 
@@ -141,9 +142,9 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
             None => {}
         }
     }
-    // A transaction that read the whole list and has an unseen append cannot use the extra node, because it would then
-    // depend on itself. Two such transactions must each precede the other, which is already a violation. Edges from two
-    // of them are therefore enough.
+    // A transaction that read the longest list and has an unseen append cannot use the extra node, because it would
+    // then depend on itself. It gets direct edges instead. Two such transactions must each precede the other, which is
+    // already a violation, so edges from the first two are enough.
     for &reader in both.iter().take(2) {
         for &(writer, _) in &order.unobserved {
             add(reader, writer, Kind::Rw, last);

@@ -7,16 +7,16 @@
 //!
 //! - ww: a transaction appended after another one.
 //! - wr: a transaction read the append of another one.
-//! - rw: a transaction read a list without the append of another one.
+//! - rw: a transaction read a list and did not see the append of another one.
 //!
-//! A serial order exists exactly if these edges and real time form no cycle. Errors that a single list reveals are
-//! found before that.
+//! A serial order exists if and only if these edges and real time form no cycle. Before it searches for cycles, the
+//! checker finds the errors that a single list reveals.
 //!
 //! The check covers these transactions:
 //!
 //! - Acknowledged transactions always count.
-//! - Transactions with an unknown outcome count if a counted transaction has read from them. Otherwise, nothing proves
-//!   that they committed. Their own reads are then checked too.
+//! - A transaction with an unknown outcome counts only if a counted transaction has read from it, because nothing else
+//!   proves that it committed. The checker then verifies its reads too.
 //! - Failed transactions never count. Their elements must not be visible, and their reads are not checked.
 //!
 //! The verdict is exact: tests compare it to a brute-force implementation. The cost is linear, except for one sort. A
@@ -83,12 +83,13 @@ pub enum Verdict {
     },
 }
 
-/// The result, with the amount of evidence that was checked.
+/// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Number of checked transactions: acknowledged ones, and observed ones with an unknown outcome.
+    /// Number of checked transactions: the acknowledged ones, plus those with an unknown outcome whose appends were
+    /// read.
     pub transactions: usize,
-    /// Number of observed transactions with an unknown outcome.
+    /// Number of transactions with an unknown outcome whose appends a checked transaction has read.
     pub observed_unknown: usize,
     /// Number of checked transactions that used several keys.
     pub several_keys: usize,
@@ -100,9 +101,9 @@ pub struct Report {
     pub appends: usize,
     /// Number of dependencies between transactions.
     pub edges: usize,
-    /// The violations: the simplest one of each component, and a limited number of each anomaly.
+    /// The violations: the simplest cycle of each strongly connected component, and a limited number of each anomaly.
     pub violations: Vec<Violation>,
-    /// The number of all violations, including those that are not in `violations`.
+    /// The total number of violations per anomaly, including those that are not in `violations`.
     pub counts: BTreeMap<Anomaly, usize>,
     /// Keys that cannot be checked, because the workload appended an element twice.
     pub undecided: Vec<String>,

@@ -1,5 +1,5 @@
-//! Derives the order of appends to each key. The longest list that was read defines it, and every other list must be a
-//! prefix of it.
+//! Derives the order of appends to each key. The longest list that was read defines the order. Every other list must be
+//! a prefix of that list.
 //!
 //! This module also finds errors in the lists themselves. It removes impossible elements from a list, so that the rest
 //! of the history can still be checked.
@@ -19,8 +19,8 @@ pub(super) struct Order<'a> {
     pub(super) writers: Vec<usize>,
     /// Each reader and the version that it read.
     pub(super) reads: Vec<(usize, usize)>,
-    /// Committed transactions with an append that no read has seen, and their first such append. They come after every
-    /// list that was read. Their order among each other is unknown.
+    /// Committed transactions with an append that no read has seen, each with its first such append. These appends come
+    /// after every list that was read, in an unknown order.
     pub(super) unobserved: Vec<(usize, Element)>,
 }
 
@@ -90,7 +90,8 @@ impl<'a> KeyJudge<'a, '_> {
         }
     }
 
-    /// Returns the lists without impossible elements. If the longest list has none, then its prefixes have none either.
+    /// Returns the lists with impossible elements removed. If the longest list contains no impossible element, its
+    /// prefixes need no check.
     fn clean(&mut self, reads: &[(usize, &'a [Element])]) -> Vec<(usize, Cow<'a, [Element]>)> {
         let mut reported = HashSet::new();
         let mut clean: &[Element] = &[];
@@ -159,7 +160,7 @@ impl<'a> KeyJudge<'a, '_> {
         self.report(Anomaly::IncompatibleOrders, vec![other.0, longest.0], why);
     }
 
-    /// Finds lists that end with an append that was not the last one of its transaction.
+    /// Finds reads whose list ends with an append that was not its writer's last append to this key.
     fn intermediate_reads(
         &mut self,
         uses: &Uses<'a>,

@@ -1,5 +1,5 @@
-//! Compares the checker to the definition on thousands of small random histories, and its cycles to the set of all
-//! cycles. Also measures it with large histories.
+//! Compares the checker to a brute-force check on thousands of small random histories, and the reported cycles to an
+//! exhaustive list of cycles. Also measures the checker's run time on large histories.
 
 use super::brute_force;
 use super::cycles::{self, Cycle};
@@ -161,7 +161,7 @@ fn small(seed: u64, store: Isolation) -> (Vec<Transaction>, Rng) {
     (workload.run(count, span), workload.rng)
 }
 
-/// Changes one response.
+/// Changes a read result or the outcome of one random transaction.
 fn mutate(transactions: &mut [Transaction], rng: &mut Rng) {
     let pick = |rng: &mut Rng, len: usize| usize::try_from(rng.below(len.max(1) as u64)).expect("small");
     let at = pick(rng, transactions.len());
@@ -316,15 +316,15 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
     }
 }
 
-/// Creates transactions of a serial store. New keys replace old ones, so that lists stay short. About `open`
-/// transactions overlap.
+/// Creates transactions as a simulated serial store would run them. New keys replace old ones, so that lists stay
+/// short. About `open` transactions overlap.
 fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
     let mut rng = Rng(7);
     let mut state = Lists::new();
     let mut transactions = Vec::new();
     let mut element = 0;
     for n in 0..count {
-        // Transactions take effect at intervals of 100. Others overlap them.
+        // One transaction takes effect every 100 ns. Each overlaps other transactions.
         let effect = 10_000 + n * 100;
         let outcome = match rng.below(100) {
             0 => TransactionOutcome::Unknown,

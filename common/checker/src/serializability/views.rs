@@ -1,7 +1,7 @@
-//! Derives the external reads and appends of each transaction, and which transactions count.
+//! Derives the external reads and appends of each transaction, and determines which transactions took effect.
 //!
-//! Within a transaction, a read also sees the transaction's own appends. Without them, it becomes an *external* read:
-//! the list before the transaction. A serial order must explain external reads and appends.
+//! Within a transaction, a read also sees the transaction's own appends. Removing these appends gives the *external*
+//! read: the list as it was before the transaction. A serial order must explain external reads and appends.
 
 use super::anomaly::Anomaly;
 use super::findings::Findings;
@@ -76,7 +76,7 @@ impl<'a> Views<'a> {
         let acknowledged = |t: &Transaction| t.outcome == TransactionOutcome::Committed;
         self.committed = transactions.iter().map(acknowledged).collect();
         let mut open: Vec<usize> = (0..transactions.len()).filter(|&t| self.committed[t]).collect();
-        // The longest checked list of each key. Most lists are a prefix of it.
+        // The longest list of each key that this loop has processed. Most lists are a prefix of it and can be skipped.
         let mut looked_at: Vec<&[Element]> = vec![&[]; self.keys.len()];
         while let Some(reader) = open.pop() {
             for touch in &self.touches[reader] {

@@ -33,7 +33,7 @@ pub enum Holds {
 }
 
 impl Authority {
-    /// Creates an authority with the name of the folder. The folder receives its files.
+    /// Creates a certificate authority named after `folder`, and writes its files there.
     ///
     /// # Panics
     /// If files cannot be written.
@@ -60,7 +60,8 @@ impl Authority {
         self.folder.join("authority.pem")
     }
 
-    /// Signs a certificate for servers and clients with these names. `file` is the name of the files.
+    /// Signs a certificate for `names` that is valid for both servers and clients. `file` is the base name of the
+    /// certificate and key files.
     ///
     /// # Panics
     /// If files cannot be written.

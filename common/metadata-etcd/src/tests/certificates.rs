@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
 
-/// Starts an etcd with this certificate that also requires client certificates.
+/// Starts an etcd that serves TLS with `certificate` and requires client certificates.
 async fn encrypted(authority: &Authority, certificate: Signed) -> Option<Etcd> {
     let setup = Setup {
         certificate: Some(certificate),

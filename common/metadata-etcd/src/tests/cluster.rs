@@ -59,7 +59,7 @@ async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
     assert_eq!(dropped, Ok(CasResult::Dropped));
 }
 
-/// The typed watch must survive an outage, and a compaction of changes that it has not received.
+/// The watch of `ClusterStore` must survive an outage, and a compaction of changes that it has not received.
 #[tokio::test]
 async fn a_watch_continues_after_an_outage_and_a_compaction() {
     let Some(mut etcd) = Etcd::start().await else { return };

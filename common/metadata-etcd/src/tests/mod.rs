@@ -1,4 +1,5 @@
-//! Tests against a real etcd: the conformance tests of all metadata stores, and tests for a store in another process.
+//! Tests against a real etcd: the conformance tests that every metadata store must pass, and tests specific to a store
+//! that runs in another process.
 
 mod certificates;
 mod cluster;
@@ -56,7 +57,7 @@ mod conformance {
     fulcrum_common::metadata_conformance!(over_etcd);
 }
 
-/// A client that uses etcd's own interface.
+/// Returns a raw `etcd_client` client that bypasses this crate.
 async fn plain_client(etcd: &Etcd) -> etcd_client::Client {
     etcd_client::Client::connect([etcd.endpoint()], None).await.unwrap()
 }

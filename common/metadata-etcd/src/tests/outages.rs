@@ -47,12 +47,12 @@ async fn calls_to_a_closed_port_are_not_applied_and_name_the_reason() {
     unavailable(store.list("/").await);
     unavailable(store.watch("/", Revision(1)).await.map(|_| ()));
     unavailable(store.grant_lease(Duration::from_secs(1)).await);
-    // No etcd has answered, so the error must not be "no such lease".
+    // etcd never answered, so the error must not be "no such lease".
     unavailable(store.keep_alive(LeaseId(7)).await);
     unavailable(store.revoke_lease(LeaseId(7)).await);
 }
 
-/// A server that accepts connections and reads requests, but never responds.
+/// Starts a fake etcd that accepts connections and reads requests, but never responds. Returns its endpoint.
 async fn silent() -> String {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -70,7 +70,8 @@ async fn swallow(mut stream: tokio::net::TcpStream) {
     while stream.read(&mut bytes).await.is_ok_and(|read| read > 0) {}
 }
 
-/// A server that closes each connection after it has received data. The request may have arrived.
+/// Starts a fake etcd that closes each connection after it has received data. The client cannot know whether its
+/// request arrived.
 async fn breaking() -> String {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -59,7 +59,7 @@ async fn calls_succeed_with_stale_tokens(
     make_stale().await;
     let mut changes = store.watch("/", revision).await.unwrap();
     assert_eq!(next(&mut changes).await.unwrap().revision(), revision);
-    // An open watch continues.
+    // An open watch survives a stale token.
     make_stale().await;
     let revision = put(store, "/a", "2").await;
     assert_eq!(next(&mut changes).await.unwrap().revision(), revision);

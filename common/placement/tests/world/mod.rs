@@ -1,5 +1,5 @@
-//! A simulated cluster. Its nodes live and die, and its groups fail over, evict and admit replicas like the protocols of
-//! `sync` or `raft`.
+//! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
+//! `sync` or `raft` protocol would.
 
 use fulcrum_placement::{ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
@@ -23,7 +23,7 @@ pub struct World {
     pub cluster_state: ClusterState,
     pub placement: Placement,
     pub second: u64,
-    /// Time that a learner needs to come in sync, in seconds.
+    /// Time that a learner needs to catch up, in seconds.
     pub catch_up: u64,
     learning: BTreeMap<(GroupId, NodeId), u64>,
     pub hand_overs: usize,
@@ -31,7 +31,7 @@ pub struct World {
     pub rebuilt: usize,
     /// For each group, how many seconds it has had an even number of voters.
     even: BTreeMap<GroupId, u64>,
-    /// The longest such time of any group.
+    /// The longest time for which any group had an even number of voters, in seconds.
     pub longest_even: u64,
 }
 
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// Simulates failover, eviction and admission by the groups' own replicas.
+    /// Simulates what the groups do without placement: failovers, and evicting and admitting replicas.
     fn replicate(&mut self) {
         let alive: BTreeSet<NodeId> = self
             .cluster_state
@@ -240,8 +240,8 @@ impl World {
         }
     }
 
-    /// Checks the limits of rebuilds: few at a time, one per receiving node, and none on a node where a learner is
-    /// already catching up.
+    /// Checks the limits on rebuilds: the number of concurrent rebuilds, one per receiving node, and none on a node
+    /// where a learner is already catching up.
     fn check_rebuilds(&self, effects: &[Effect]) {
         let mut receivers = BTreeSet::new();
         for effect in effects {

@@ -11,13 +11,13 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use std::sync::{PoisonError, RwLock};
 
-/// A metadata store that can be replaced by another one, like an etcd that is restored from a snapshot. Its watches
-/// end, and its revisions go back.
+/// A test double for an etcd that is restored from a snapshot. A restore replaces the inner store, ends its watches and
+/// rolls its revision back.
 #[derive(Clone)]
 struct Restorable {
     inner: Arc<RwLock<EmbeddedMetadata>>,
     restored: Arc<tokio::sync::watch::Sender<()>>,
-    /// Replaces the store when the next watch begins.
+    /// If set, the store that replaces `inner` when the next watch begins.
     at_next_watch: Arc<RwLock<Option<EmbeddedMetadata>>>,
 }
 
@@ -97,8 +97,8 @@ impl World {
         }
     }
 
-    /// Creates a store with the token and starts a watch for the guard. The store has a higher revision than any
-    /// snapshot in these tests.
+    /// Creates a store that contains the test token, and starts a watch that feeds the guard. The store has a higher
+    /// revision than any snapshot in these tests.
     async fn followed(&self) -> (Restorable, ClusterStore) {
         let metadata = Restorable::new(memory());
         let store = open(metadata.clone()).await;
@@ -113,7 +113,7 @@ impl World {
         (metadata, store)
     }
 
-    /// Waits until the token is accepted, or until it is rejected.
+    /// Waits until the token is accepted (if `good`) or rejected (otherwise).
     async fn until(&self, good: bool) {
         let waiting = async {
             while self.reported(Some(&self.bearer())).await.is_none() != good {

@@ -1,4 +1,4 @@
-//! Copy of the cluster's keys.
+//! A process's local copy of the cluster's metadata keys.
 
 use super::super::snapshot::MetadataSnapshot;
 use super::super::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
@@ -25,7 +25,7 @@ impl StoreCopy {
         entry.lease.is_none() && !entry.key.starts_with(&keys.rollback())
     }
 
-    /// Applies a change. Returns whether it must be written to disk soon.
+    /// Applies a change. Returns whether the copy must be written to disk soon.
     pub(super) fn apply(&mut self, keys: &Keys, event: &WatchEvent) -> bool {
         if event.revision() <= self.revision && revision_of(self.get(event.key())) >= event.revision() {
             return false;
@@ -55,15 +55,16 @@ impl StoreCopy {
     }
 
     /// Returns the number of repairs and the revision. The newer of two copies has the greater pair. The revision alone
-    /// is not sufficient: after a forced repair, the store can have a lower revision than a node that did not report.
+    /// is not sufficient: after a forced repair, the store's revision can be lower than that of the copy on a node that
+    /// did not report.
     pub(super) fn version(&self, keys: &Keys) -> (u64, Revision) {
         (count(self.get(&keys.repairs())), self.revision)
     }
 
     /// Merges two copies. The newer copy decides which keys exist.
     ///
-    /// For keys that can change during a rollback, the newest value wins. There is one exception: if a repair has
-    /// happened in between, the group configurations in the older copy are obsolete.
+    /// For keys that can change during a rollback, the newest value wins. There is one exception: if a repair happened
+    /// between the two copies, the group configurations in the older copy are obsolete.
     pub(super) fn merge(&self, keys: &Keys, other: &Self) -> Self {
         let (newer, older) = match other.version(keys) > self.version(keys) {
             true => (other, self),
@@ -86,8 +87,8 @@ impl StoreCopy {
         merged
     }
 
-    /// Returns the highest revision of any value. It can exceed the revision of the copy, which ignores changes during
-    /// a rollback.
+    /// Returns the highest revision of the copy or any of its values. Changes during a rollback do not advance the
+    /// copy's own revision, so a value's revision can be higher.
     pub(super) fn newest(&self) -> Revision {
         let revisions = self.entries().map(|entry| entry.mod_revision);
         revisions.fold(self.revision, Revision::max)
@@ -117,19 +118,19 @@ impl StoreCopy {
         revision_of(self.get(&compare.key)) == compare.mod_revision
     }
 
-    /// Returns the proof that the store was rolled back since this copy was made. `None` if the listing can be a
-    /// successor of the copy.
+    /// Returns a description of the evidence that the store was rolled back since this copy was made. Returns `None` if
+    /// the listing could be the same state as the copy or a later one.
     pub(super) fn contradiction(&self, keys: &Keys, listing: &Listing) -> Option<String> {
         let repairs = [find(listing, &keys.repairs()), self.get(&keys.repairs())].map(count);
         if repairs[0] > repairs[1] {
             return None;
         }
         if repairs[0] < repairs[1] {
-            return Some("the store lacks the latest repair".to_owned());
+            return Some("the store's state predates the latest repair".to_owned());
         }
         if listing.revision < self.revision {
             return Some(format!(
-                "the store is at revision {}, and revision {} was seen before",
+                "the store is at revision {}, but had already reached revision {}",
                 listing.revision.0, self.revision.0
             ));
         }
@@ -139,7 +140,7 @@ impl StoreCopy {
                 is_older || (found.mod_revision == known.mod_revision && found.value != known.value)
             })
         });
-        changed.map(|known| format!("{} has an older value than before", known.key))
+        changed.map(|known| format!("{} has reverted to an older value", known.key))
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {

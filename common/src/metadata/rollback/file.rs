@@ -1,4 +1,4 @@
-//! The copy of the metadata on a shard-node's disk, together with the node's witness.
+//! The copy of the metadata on a shard-node's disk, together with the node's witness counter.
 //!
 //! Content of the [checked file](checked_file): witness (8 bytes, little-endian), encoded copy.
 

@@ -4,10 +4,10 @@
 //! and disk versions can therefore change. The store keeps the new values under `rollback/changes/`, and the repair
 //! writes them back. Everything else is frozen: the cluster map, tokens and placement.
 //!
-//! A group's configuration can change only after all members of its in-sync set have reported. One of them may know a
-//! newer configuration. Without its report, a node with an old copy could take over a group that has had failovers
-//! since. Groups in `raft` and `paxos` need no such protection once they have a primary. They elect the primary by
-//! votes, and the store holds only a copy of their configuration.
+//! A group's configuration can change only after all members of its in-sync set have reported their copies of the
+//! metadata. One member may know a newer configuration. Without that report, a node with an old copy could take over a
+//! group that has failed over since the copy was made. Groups in `raft` and `paxos` need no such protection once they
+//! have a primary. They elect the primary by votes, and the store holds only a copy of their configuration.
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 
@@ -24,13 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A detected rollback, and the state to use instead of the store's.
+/// A detected rollback, with the metadata that callers read instead of the rolled back store.
 #[derive(Debug)]
 pub(super) struct Rollback {
     pub(super) reason: String,
     /// The store belongs to another cluster. A repair is impossible.
     pub(super) is_other_cluster: bool,
-    /// The mark and its revision. `None` if this process could not mark the store. The store is then not used.
+    /// The rollback mark and its revision. `None` if this process could not write the mark. The process then uses only
+    /// its own copy.
     mark: Option<(Mark, Revision)>,
     copy: StoreCopy,
     /// The mark has changed, so the store must be checked again.
@@ -46,7 +47,7 @@ impl Rollback {
         }
     }
 
-    /// Creates a rollback that only this process has detected so far.
+    /// Creates a rollback that has no mark in the store yet. Only this process knows about it.
     pub(super) fn unmarked(reason: String, copy: StoreCopy) -> Self {
         Self {
             reason,
@@ -81,7 +82,8 @@ impl Rollback {
         let reason = &self.reason;
         if self.is_other_cluster {
             return format!(
-                "{reason}; check `etcd.endpoints`; keyspaces, tokens and placement cannot change until then"
+                "{reason}; check `etcd.endpoints`; keyspaces, tokens and placement cannot change until this is \
+                 fixed"
             );
         }
         format!(
@@ -213,8 +215,8 @@ impl Rollback {
         Ok(holds.then_some(Some(Compare { key, mod_revision })))
     }
 
-    /// Fails if a member of the group's in-sync set has not reported yet. Voting groups are exempt, because their
-    /// versions show which configuration is the newest.
+    /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Voting groups are
+    /// exempt, because their versions show which configuration is the newest.
     async fn check_members(
         &self,
         store: &dyn Metadata,
@@ -243,8 +245,8 @@ impl Rollback {
             return Ok(());
         }
         Err(MetadataError::RolledBack(format!(
-            "{key} cannot change before {} report what they know; start them, or run `fulcrum metadata repair \
-             --force` if they are lost",
+            "{key} cannot change until nodes {} report their copy of the metadata; start them, or run `fulcrum \
+             metadata repair --force` if they are lost",
             missing.join(", ")
         )))
     }
@@ -267,11 +269,11 @@ impl Rollback {
 
     fn watched(&self, keys: &Keys, change: Result<WatchEvent, WatchError>) -> Option<Result<WatchEvent, WatchError>> {
         let error = match change {
-            // The event can also be the creation of the current mark, if the caller's listing is older than the mark.
-            // In both cases, the caller must list the keys again.
-            Ok(event) if event.key() == keys.mark() => {
-                WatchError::Unavailable("the rolled back metadata store was repaired, or a newer state saved".into())
-            }
+            // Either the rollback mark has changed, or this event is the creation of the current mark and the caller's
+            // listing predates it. In both cases, the caller must list the keys again.
+            Ok(event) if event.key() == keys.mark() => WatchError::Unavailable(
+                "the rolled-back metadata store was repaired, or a process saved a newer state in it".into(),
+            ),
             Ok(WatchEvent::Put(found)) => {
                 let (mark, _) = self.mark.as_ref()?;
                 return mark.change(keys, &found).map(|found| Ok(WatchEvent::Put(found)));

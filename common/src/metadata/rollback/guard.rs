@@ -23,12 +23,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Minimum time between two writes of the copy. After a slow write, the pause is ten times the duration of that write.
+/// Minimum time between two writes of the copy to disk. After a slow write, the node waits ten times as long as that
+/// write took.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
-/// Interval of attempts to mark a rolled back store that could not be marked.
+/// Retry interval for writing the rollback mark to the store.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of checks in a row. A check is repeated after this process has saved a copy, or if another process
-/// saved one first.
+/// Maximum number of attempts of one rollback check. The check is repeated after this process has saved a copy, or if
+/// another process saved one first.
 const ATTEMPTS: u32 = 5;
 
 /// A metadata store that is checked for rollbacks.
@@ -44,8 +45,8 @@ struct GuardState {
     memory: Mutex<Memory>,
     mode: Mutex<Mode>,
     claim: Mutex<OwnClaim>,
-    /// This node must register again. A repair may have written back a cluster map that lacks the node or has an older
-    /// address.
+    /// Whether this node must register again. A repair may have written back a cluster map that lacks the node or has
+    /// its old address.
     must_register: AtomicBool,
     /// Ensures that only one check runs at a time.
     checking: tokio::sync::Mutex<()>,
@@ -55,7 +56,7 @@ struct GuardState {
 #[derive(Clone, Debug, Default)]
 struct Memory {
     copy: StoreCopy,
-    /// Value of this node's witness in the store.
+    /// Value of this node's witness counter in the store.
     witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
     is_unsaved: bool,
@@ -79,14 +80,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl GuardedMetadata {
-    /// Creates the store access for a router or coordinator.
+    /// Wraps `store` for a router or coordinator.
     #[must_use]
     pub fn new(store: Arc<dyn Metadata>, cluster: &ClusterId) -> Self {
         Self::with(store, cluster, None, Memory::default())
     }
 
-    /// Creates the store access for a shard-node, which keeps a copy of the metadata in its data directory. Reads the
-    /// disk and blocks.
+    /// Wraps `store` for a shard-node, which keeps a copy of the metadata in its data directory. Blocks while it reads
+    /// the copy from disk.
     #[must_use]
     pub fn of_node(store: Arc<dyn Metadata>, cluster: &ClusterId, node: NodeId, data_dir: &Path) -> Self {
         let memory = match file::read(data_dir) {
@@ -101,7 +102,8 @@ impl GuardedMetadata {
                 tracing::error!(
                     %path,
                     %error,
-                    "cannot read the copy of the metadata; this start cannot detect a rollback"
+                    "cannot read the local copy of the metadata; cannot detect a rollback that happened before \
+                     this start"
                 );
                 Memory::default()
             }
@@ -148,7 +150,8 @@ impl GuardState {
     async fn check(&self) -> Result<Checked, MetadataError> {
         let _one = self.checking.lock().await;
         for _ in 0..ATTEMPTS {
-            // Read the copy before the store. The listing must then include everything in the copy.
+            // Read the copy before listing the store. Unless the store was rolled back, the listing is then at least as
+            // new as the copy.
             let known = lock(&self.memory).clone();
             let listing = self.store.list(&self.keys.root).await?;
             let (store, keys, now) = (&*self.store, &self.keys, listing.revision);
@@ -163,7 +166,7 @@ impl GuardState {
                     if let Err(error) = save(store, keys, &known.copy, &reason, now, None).await {
                         tracing::warn!(
                             %error,
-                            "cannot save the newer state in the rolled back metadata store; retrying"
+                            "cannot save this process's newer metadata copy to the rolled-back metadata store; retrying"
                         );
                         return Ok(self.enter(Rollback::unmarked(reason, known.copy)));
                     }
@@ -184,11 +187,11 @@ impl GuardState {
             }
         }
         Err(MetadataError::Unavailable(
-            "other processes are saving their state in the rolled back metadata store; retry".to_owned(),
+            "other processes are saving their metadata copies to the rolled-back store; retry".to_owned(),
         ))
     }
 
-    /// Returns the proof that the listing is from an older state, if there is any.
+    /// Returns a description of the evidence that the listing is from an older state, if there is any.
     fn proof(&self, known: &Memory, listing: &Listing) -> Option<String> {
         if known.copy.is_empty() {
             return None;
@@ -202,13 +205,13 @@ impl GuardState {
         let is_repaired = count(find(listing, &self.keys.repairs())) > count(known.copy.get(&self.keys.repairs()));
         let witness = self.node.as_ref().filter(|_| !is_repaired).and_then(|(node, _)| {
             let found = count(find(listing, &self.keys.witness(*node)));
-            (found < known.witness).then(|| format!("it lacks the last changes that {node} has seen"))
+            (found < known.witness).then(|| format!("the store is missing the latest changes that {node} has seen"))
         });
         contradiction.or(witness)
     }
 
-    /// Whether the store belongs to another cluster with the same name. An empty store counts as another cluster's
-    /// store while the process starts, because the configured address may be wrong.
+    /// Whether the store belongs to another cluster with the same name. During start-up, an empty store also counts as
+    /// another cluster's, because the configured address may be wrong.
     fn is_other_cluster(&self, known: &StoreCopy, listing: &Listing, saved: Option<&Saved>) -> bool {
         let key = self.keys.cluster_instance();
         let Some(own) = known.get(&key) else { return false };
@@ -222,8 +225,8 @@ impl GuardState {
         }
     }
 
-    /// Handles the store of another cluster. Writes nothing to it. A starting process reads the store unchanged, and
-    /// the caller then detects the other cluster.
+    /// Handles a store that belongs to another cluster, without writing to it. During start-up, the listing is passed
+    /// through unchanged, so that the caller detects the mismatch.
     fn reject(&self, known: StoreCopy, listing: Listing) -> Checked {
         if matches!(*lock(&self.mode), Mode::Unchecked) {
             return Checked::Current(listing);
@@ -245,7 +248,7 @@ impl GuardState {
             if found.0 > known.0
                 && let Some((node, _)) = &self.node
             {
-                // The repair may have written an older witness back.
+                // The repair may have restored an older value of the witness counter.
                 memory.witness = count(copy.get(&self.keys.witness(*node)));
                 memory.is_unsaved = true;
                 self.changed.notify_one();
@@ -281,7 +284,7 @@ impl GuardState {
         }
     }
 
-    /// Adds a change during a rollback to this process's copy.
+    /// Records in this process's copy a change that was made during a rollback.
     fn learn_change(&self, found: &KeyValue) {
         let mut memory = lock(&self.memory);
         if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) && self.keys.is_important(&found.key)
@@ -302,7 +305,8 @@ impl GuardState {
         Checked::RolledBack(rollback)
     }
 
-    /// Reports that the saved copy includes everything this node knows.
+    /// Writes this node's report to the store. The report confirms that the saved copy includes everything this node
+    /// knows.
     async fn report(&self, saved: &Saved, listing: &Listing) -> Result<(), MetadataError> {
         let Some((node, _)) = &self.node else { return Ok(()) };
         let node = node.0.to_string();
@@ -330,7 +334,7 @@ impl GuardState {
             tokio::time::sleep(LOOK_EVERY).await;
             rollback.expire();
             Err(WatchError::Unavailable(
-                "the rolled back metadata store is not marked yet".into(),
+                "the rollback is not yet recorded in the metadata store".into(),
             ))
         };
         stream::once(end).boxed()
@@ -378,8 +382,8 @@ impl GuardState {
         Ok(outcome)
     }
 
-    /// Fails if the mark has changed. The values read before can then be a mixture of the states before and after the
-    /// change.
+    /// Fails if the rollback mark has changed. The values that the caller just read may then mix the states before and
+    /// after that change.
     async fn confirm(&self, rollback: &Rollback) -> Result<(), MetadataError> {
         let marked_at = rollback.marked_at();
         if marked_at == Revision::ABSENT || mark_revision(&*self.store, &self.keys).await? == marked_at {
@@ -391,7 +395,8 @@ impl GuardState {
         ))
     }
 
-    /// Adds a change to this process's copy. Returns `None` if only this module uses the key.
+    /// Applies a watch event to this process's copy. Returns the event for the caller, or `None` if the key is internal
+    /// to this module.
     fn learn(&self, event: WatchEvent) -> Option<Result<WatchEvent, WatchError>> {
         if event.key() == self.keys.mark() {
             return Some(Err(WatchError::Unavailable("the metadata store is rolled back".into())));
@@ -445,7 +450,7 @@ async fn keep(shared: Arc<GuardState>) {
     }
 }
 
-/// Increments the witness. This proves that the store includes every change that this node has seen.
+/// Increments this node's witness counter. A store with the new value includes every change that this node has seen.
 async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
@@ -478,7 +483,7 @@ fn write_copy(shared: &GuardState) {
         tracing::error!(
             %path,
             %error,
-            "cannot write the copy of the metadata; a rollback of the store may go unnoticed"
+            "cannot write the local copy of the metadata; a rollback of the store may go undetected"
         );
     }
 }
@@ -561,13 +566,13 @@ impl Metadata for GuardedMetadata {
         Ok(learned.boxed())
     }
 
-    /// Nodes request a lease whenever they register, so this clears the request to register again.
+    /// Also clears `must_register`, because a node requests a lease whenever it registers.
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         self.shared.must_register.store(false, Ordering::Relaxed);
         self.shared.store.grant_lease(ttl).await
     }
 
-    /// Also reports a missing lease if the node must register again.
+    /// Fails with `NoSuchLease` if the node must register again, even if the lease is valid.
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         self.shared.store.keep_alive(lease).await?;
         match self.shared.must_register.load(Ordering::Relaxed) {

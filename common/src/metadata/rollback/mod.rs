@@ -1,14 +1,14 @@
 //! Protection against a metadata store that was restored from an older snapshot.
 //!
-//! Such a store lacks the latest keyspaces, configurations and tokens, and it assigns their revisions again. A node
-//! that trusted it would delete replicas with acknowledged data. [`GuardedMetadata`] therefore checks the store for
-//! each process:
+//! Such a store lacks the latest keyspaces, configurations and tokens, and it reuses their revisions. A node that
+//! trusted it would delete replicas with acknowledged data. Each process therefore checks the store through
+//! [`GuardedMetadata`]:
 //!
 //! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`file`).
 //! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
 //!    A witness is a counter in the store. Each shard-node increments its own witness after every change that it has
-//!    seen. A witness reveals a rollback even if later writes have exceeded the old revisions, or if the node was down
-//!    in the meantime.
+//!    seen. A witness reveals a rollback even if later writes have raised the store's revision above its old value, or
+//!    if the node was down in the meantime.
 //! 3. After a rollback, it saves its copy in the store and marks the store as rolled back (`saved`). All processes then
 //!    use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else is frozen. Every
 //!    process adds the changes to its own copy, so a second restore does not lose them.
@@ -45,7 +45,7 @@ impl ClusterStore {
     }
 
     /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the
-    /// check that all shard-nodes have reported what they know.
+    /// check that all shard-nodes have reported their copies of the metadata.
     ///
     /// # Errors
     /// - [`MetadataError::Invalid`] - some nodes have not reported, or the store is more than 1,000,000 revisions
@@ -95,7 +95,7 @@ impl Keys {
         self.root.rsplit('/').nth(1).unwrap_or_default()
     }
 
-    /// Exists while the store is marked as rolled back. See [`saved::Mark`].
+    /// The key that exists while the store is marked as rolled back. See [`saved::Mark`].
     fn mark(&self) -> String {
         format!("{}rollback/mark", self.root)
     }
@@ -109,8 +109,8 @@ impl Keys {
         format!("{}rollback/copies/{id:016x}/", self.root)
     }
 
-    /// Exists while a repair runs. The key is attached to the repair's lease, so a dead repair blocks failovers for 10
-    /// s at most.
+    /// The key that exists while a repair runs. It is attached to the repair's lease, so a crashed repair blocks
+    /// failovers for at most 10 s.
     fn repairing(&self) -> String {
         format!("{}rollback/repairing", self.root)
     }
@@ -141,8 +141,8 @@ impl Keys {
         format!("{}founding", self.root)
     }
 
-    /// Whether the key has a node lease. Such keys show which nodes are alive now, so they are always read from the
-    /// store.
+    /// Whether the key is attached to a node's lease. Such keys show which nodes are alive now, so they are always read
+    /// from the store.
     fn is_liveness(&self, key: &str) -> bool {
         key.starts_with(&self.nodes())
     }
@@ -161,7 +161,7 @@ impl Keys {
         format!("{}rollback/changes/", self.root)
     }
 
-    /// Returns the key that stores a changed value during a rollback. `None` if the key is frozen.
+    /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is frozen.
     fn change(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.root)?;
         let can_change = ["groups/", "directories/", "disks/"]
@@ -177,7 +177,7 @@ impl Keys {
     }
 
     /// Whether a change of the key must be written to disk soon. Disk versions can wait, because each node increments
-    /// its own every 5 s. If a repair writes an older one back, the node records a higher one later.
+    /// its disk version every 5 s. If a repair restores an older version, the node records a higher one later.
     fn is_important(&self, key: &str) -> bool {
         !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
     }
@@ -201,7 +201,7 @@ fn count(found: Option<&KeyValue>) -> u64 {
     number.unwrap_or(0)
 }
 
-/// Suffix of the counter in the witness of a removed node.
+/// Suffix that follows the counter in a witness value and marks the node as removed.
 const REMOVED: &str = " removed";
 
 /// Returns the operation that marks a node's witness as removed. A repair does not wait for a report from this node.

@@ -1,9 +1,9 @@
-//! Hides changes in the revision of this node's claim to its data directory.
+//! Hides revision changes of this node's data directory claim from the node while the claim's value stays the same.
 //!
-//! A node adds the revision of its claim to every transaction. A repair writes the claim again, with the same value and
-//! a new revision. The revision also changes when another process saves a newer copy during a rollback. The node must
-//! not mistake such a change for a claim by another process. As long as the value is the same, the node therefore sees
-//! the revision that it read first.
+//! A node makes every transaction conditional on the revision of its claim. A repair writes the claim again, with the
+//! same value and a new revision. The revision also changes when another process saves a newer copy during a rollback.
+//! The node must not mistake such a change for a claim by another process. As long as the value is the same, the node
+//! therefore sees the revision that it read first.
 
 use super::super::{Compare, KeyValue, Op, Revision};
 use bytes::Bytes;
@@ -81,7 +81,7 @@ impl OwnClaim {
         &self.key
     }
 
-    /// Records the new revision after a repair or a newer saved copy.
+    /// Records the claim's new revision in the store, after a repair or after a process has saved a newer copy.
     pub(super) fn moved(&mut self, found: &KeyValue) {
         if let Some(seen) = self.seen.as_mut().filter(|seen| seen.value == found.value) {
             seen.now = found.mod_revision;

@@ -1,8 +1,9 @@
 //! Writes the saved copy back to a store that was rolled back.
 //!
 //! Processes accept a value only if its version is higher than the one they know, and versions are revisions. The
-//! repair therefore first raises the store's revision above that of the copy, by small writes. During the repair, all
-//! processes still read the saved copy. The last transaction removes the mark, and the result takes effect at once.
+//! repair therefore first makes small writes until the store's revision is above that of the copy. During the repair,
+//! all processes still read the saved copy. The last transaction removes the mark, and the repaired state takes effect
+//! at once.
 //!
 //! During the repair, a key with a lease ([`Keys::repairing`]) blocks all changes by other processes. An interrupted
 //! repair has no effect. Changes are possible again when the lease expires, and the repair can be repeated.
@@ -47,8 +48,8 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
     let missing = missing_reports(keys, &listing, &saved);
     if !missing.is_empty() && !force {
         return Err(MetadataError::Invalid(format!(
-            "no report from {}; nothing was changed; start these nodes, or use --force if they are lost (a node that \
-             returns later then deletes keyspaces that only it knew)",
+            "no report from {}; nothing was changed; start these nodes, or use --force if they are lost (if such a \
+             node returns, it deletes the keyspaces that no other node knew about)",
             missing.join(", ")
         )));
     }
@@ -58,7 +59,7 @@ pub(super) async fn repair(store: &dyn Metadata, keys: &Keys, force: bool) -> Re
         repaired = write_back(store, keys, &saved, lease) => repaired,
         () = keep(store, lease) => Err(interrupted()),
     };
-    // If this fails, the lease expires.
+    // If revoking fails, the lease expires by itself.
     let _ = store.revoke_lease(lease).await;
     repaired
 }
@@ -99,7 +100,7 @@ async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: Lea
     ];
     apply(store, &unchanged, finish).await?;
     if let Err(error) = remove_leftovers(store, keys).await {
-        tracing::warn!(%error, "the metadata store is repaired, but keys of the repair remain; they have no effect");
+        tracing::warn!(%error, "the metadata store is repaired, but the repair's temporary keys could not be removed; they are harmless");
     }
     Ok(Repair {
         was_needed: true,
@@ -120,7 +121,8 @@ fn missing_reports(keys: &Keys, listing: &Listing, saved: &Saved) -> Vec<String>
     missing.map(|node| format!("n{node}")).collect()
 }
 
-/// Returns the revision above which the repair writes. It exceeds all revisions that callers have seen.
+/// Returns the revision that the store must reach before the repair writes the saved state back. It exceeds all
+/// revisions that callers have seen.
 fn target(saved: &Saved, current: &StoreCopy) -> Revision {
     Revision(current.newest().0.max(saved.mark.shown) + MARGIN)
 }
@@ -158,8 +160,8 @@ async fn raise_revision(
     Ok(())
 }
 
-/// Returns the operations that make the store equal to `current`. Keeps keys with leases. Also keeps claims of data
-/// directories that `current` lacks, because nodes that joined the restored store still need them.
+/// Returns the puts and deletes that update the store to `current`. Deletes keys that `current` lacks, except leased
+/// keys, internal keys and data directory claims. Nodes that joined after the restore still need their claims.
 fn differences(keys: &Keys, listing: &Listing, current: &StoreCopy) -> Vec<Op> {
     let is_missing = |entry: &&KeyValue| find(listing, &entry.key) != Some(entry);
     let put = current.entries().filter(is_missing);
@@ -207,6 +209,7 @@ async fn apply(store: &dyn Metadata, unchanged: &[Compare], ops: Vec<Op>) -> Res
 
 fn interrupted() -> MetadataError {
     MetadataError::Unavailable(
-        "the repair stopped, because another repair runs or a process saved a newer state; retry after 10 s".to_owned(),
+        "the repair stopped because another repair is running or a process saved a newer state; retry after 10 s"
+            .to_owned(),
     )
 }

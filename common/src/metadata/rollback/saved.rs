@@ -1,10 +1,10 @@
 //! The copy that processes save in a rolled back store, and the mark that refers to it.
 //!
 //! The mark is written last, by compare-and-swap, so it always refers to a complete copy. A process that knows newer
-//! values replaces the copy by a merged one, which includes all changes so far.
+//! values replaces the saved copy with a merged one, which includes all changes so far.
 //!
-//! Changes and reports are valid only if they are newer than [`Mark::base`]. Those of an earlier rollback therefore
-//! have no effect, even if they were never deleted.
+//! Changes and reports are valid only if they are newer than [`Mark::base`]. Leftovers from an earlier rollback
+//! therefore have no effect, even if they were never deleted.
 
 use super::super::{Compare, KeyValue, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::copy::StoreCopy;
@@ -28,7 +28,7 @@ pub(super) struct Mark {
     pub(super) base: u64,
     /// The revision that callers see for `base`. No caller has seen a higher revision.
     pub(super) shown: u64,
-    /// The proof of the rollback.
+    /// A description of the evidence for the rollback.
     pub(super) reason: String,
 }
 

@@ -34,7 +34,7 @@ fn snapshot(directory: &Path) -> TempDir {
     copy
 }
 
-/// Metadata access of a shard-node. Like a real node, it watches all changes.
+/// A fake shard-node that only accesses the metadata. Like a real node, it watches all changes.
 struct Node {
     store: ClusterStore,
     _follows: AbortOnDropHandle<()>,
@@ -68,7 +68,7 @@ impl Node {
         (group, self.store.configuration(group).await.unwrap().unwrap())
     }
 
-    /// Starts a new epoch with these members in sync. The first one becomes the primary.
+    /// Starts a new epoch with `members` as the in-sync set. The first member becomes the primary.
     async fn take_over(&self, keyspace: &str, epoch: u64, members: &[u64]) -> Result<CasResult, StoreError> {
         self.record(keyspace, ConfigVersion::ZERO, epoch, members).await
     }
@@ -231,7 +231,7 @@ async fn a_store_that_lacks_nothing_is_accepted() {
 async fn a_repair_waits_for_every_node_that_may_know_more() {
     let (data_dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_directory, metadata) = restored(data_dir.path()).await;
-    // The copy contains a witness of node 2, which is down now.
+    // Add a witness of node 2 to the copy. Node 2 is down.
     let keys = Keys::of(&cluster());
     let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
     let entry = KeyValue {
@@ -365,7 +365,7 @@ async fn a_rejected_or_interrupted_repair_does_not_block_failovers() {
     let swapped = node.take_over("late", 2, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
 
-    // Only the lease of a dead repair remains.
+    // Simulate a crashed repair: only its leased key remains.
     let keys = Keys::of(&cluster());
     let lease = metadata.grant_lease(Duration::from_secs(60)).await.unwrap();
     let repairing = Op::Put {
@@ -466,7 +466,7 @@ async fn keys_of_an_earlier_rollback_have_no_effect() {
     assert!(node.store.repair(false).await.unwrap().was_needed);
     assert_eq!(node.group("late").await.1.epoch, Epoch(2));
 
-    // The next repair removes what an interrupted one has left behind.
+    // The next repair removes the keys that an interrupted repair left behind.
     metadata.txn(Vec::new(), left).await.unwrap();
     assert!(!node.store.repair(false).await.unwrap().was_needed);
     assert_eq!(metadata.list(&keys.rollback()).await.unwrap().entries, []);

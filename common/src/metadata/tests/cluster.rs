@@ -239,7 +239,7 @@ async fn a_watch_reports_the_current_state_and_then_every_change() {
     assert_eq!(next(&mut events).await, ClusterEvent::Map(map));
 }
 
-/// A store with faults that the test controls.
+/// A wrapper around the embedded store that injects faults for tests.
 #[derive(Clone)]
 struct Flaky {
     inner: EmbeddedMetadata,

@@ -9,7 +9,7 @@ fn file(directory: &Path) -> PathBuf {
     directory.join(store_file::NAME)
 }
 
-/// The new content of the file, until it is complete.
+/// Returns the path of the temporary file that holds the new content until the write is complete.
 fn draft(directory: &Path) -> PathBuf {
     directory.join(format!("{}.new", store_file::NAME))
 }
@@ -35,7 +35,7 @@ async fn everything_survives_a_restart() {
     clock.advance(Duration::from_secs(60));
     let store = open(dir.path(), &clock);
     assert_eq!(seen(&store).await, before);
-    // The lease starts again, because its holder could not renew it in the meantime.
+    // The lease restarts with its full duration, because its holder could not renew it while the store was down.
     assert_eq!(store.expire_leases().await, Ok(0));
     store.keep_alive(lease).await.unwrap();
     clock.advance(Duration::from_secs(10));
@@ -148,7 +148,7 @@ async fn the_expiry_task_ends_leases() {
     let mut changes = store.watch("/", Revision(2)).await.unwrap();
     clock.advance(Duration::from_secs(2));
     assert_eq!(next(&mut changes).await.unwrap().revision(), Revision(2));
-    // The expiry task does not keep the store alive, so the watch ends with the last handle.
+    // The expiry task does not keep the store alive, so the watch ends when the last handle to the store is dropped.
     drop(store);
     assert!(changes.next().await.is_none());
 }

@@ -1,5 +1,5 @@
-//! Tests of the embedded store: the conformance tests, in memory and on disk, and what only this store does. Leases
-//! expire exactly on time, a watch that is too slow ends with an error, and outages can be simulated.
+//! Tests of the embedded store. The conformance tests run in memory and on disk. Further tests cover what is specific
+//! to this store: leases expire exactly on time, a slow watch ends with an error, and outages can be simulated.
 
 use super::*;
 use crate::clock::Clock;
@@ -140,7 +140,7 @@ async fn an_outage_ends_calls_and_watches_but_no_leases() {
     let mut changes = store.watch("/", revision.next()).await.unwrap();
     let written = put(&store, "/a", "1").await;
     assert_eq!(next(&mut changes).await.unwrap().revision(), written);
-    // The lease starts again, because its holder could not renew it in the meantime.
+    // The lease restarts with its full duration, because its holder could not renew it during the outage.
     clock.advance(Duration::from_secs(9));
     assert_eq!(store.expire_leases().await, Ok(0));
     clock.advance(Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! Tests of the embedded store, including the conformance tests for all stores, and of the typed layer.
+//! Tests of the embedded store and of `ClusterStore`. They include the conformance tests that every store must pass.
 
 mod cluster;
 mod durability;

@@ -181,7 +181,7 @@ async fn placement_and_the_primary_of_a_voting_group_do_not_overwrite_each_other
         (now.version, &now.in_sync, &now.replicas),
         (before.version, &before.in_sync, &change.replicas)
     );
-    // The primary must read the new replicas before it can copy its configuration again.
+    // The primary must read the new replica list before it can write another copy of its configuration to the store.
     let late = here.store.compare_and_swap(GROUP, before.store_version(), copy);
     assert_eq!(late.await, Ok(CasResult::Lost(now)));
 }
@@ -217,7 +217,7 @@ async fn new_groups_avoid_dead_and_drained_nodes() {
     for group in map.groups().values() {
         assert!(!group.replicas.contains(&NodeId(2)) && !group.replicas.contains(&NodeId(4)));
     }
-    // With nodes 4 and 5 drained, a dead node gets a replica. Drained nodes never do.
+    // With nodes 4 and 5 drained, a replica is placed on a dead node. Drained nodes never receive replicas.
     here.store.set_drained(NodeId(5), true).await.unwrap();
     let (id, map) = here.store.create_keyspace("b", one_group()).await.unwrap();
     for group in map.groups_of(id) {

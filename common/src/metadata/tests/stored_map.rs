@@ -28,7 +28,7 @@ async fn with_whole_map() -> (EmbeddedMetadata, ClusterStore) {
     (metadata, store)
 }
 
-/// Fills the map with keyspaces of `each` groups. This is faster than creating them one by one.
+/// Fills the map with keyspaces that have `each` groups apiece. This is faster than creating them one by one.
 async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64, each: u32) {
     let mut map = ClusterMap::clone(&store.load_map().await.unwrap());
     let options = KeyspaceOptions {
@@ -211,7 +211,7 @@ async fn a_map_with_an_unreadable_part_is_rejected() {
         "{error}"
     );
     assert_eq!(store.drop_keyspace("b").await, Err(error));
-    // A watcher keeps its map until the part can be read again.
+    // A watcher keeps its previous map until the part is readable again.
     let head = metadata.get(HEAD).await.unwrap().unwrap().value;
     metadata.txn(vec![], vec![Op::put(HEAD, head.clone())]).await.unwrap();
     metadata.txn(vec![], vec![Op::put(part(1), good)]).await.unwrap();

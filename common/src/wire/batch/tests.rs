@@ -16,7 +16,7 @@ fn op(id: u64, key: &'static str) -> v1::PipelineOp {
     }
 }
 
-/// The same message as prost encodes it.
+/// An ordinary prost message with the same encoding as a batch, for comparison.
 #[derive(Clone, PartialEq, Message)]
 struct Plain {
     #[prost(message, repeated, tag = "1")]

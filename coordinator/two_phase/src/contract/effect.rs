@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// Everything that the core can request. Effects are executed in order.
+/// An action that the core asks the event loop to perform. Effects are executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Calls a group. The event loop finds the right replica, follows redirects and repeats lost calls, because every
@@ -44,7 +44,8 @@ pub enum Effect {
 /// A response to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The transaction is committed. For a read-only transaction, this means that all reads are from one moment.
+    /// The transaction is committed. For a read-only transaction, this means that its reads form one consistent
+    /// snapshot.
     Committed {
         /// Every group with the version of its writes. Empty without writes.
         parts: Vec<CommittedPart>,

@@ -8,7 +8,7 @@ use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Trans
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Everything that can happen to the core.
+/// An input of the core.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// Time has passed. Ticks must come at least every quarter of [`Options::heartbeat`](super::Options).
@@ -31,8 +31,8 @@ pub enum Input {
         id: TransactionId,
         /// The keys by group. Not empty.
         parts: Vec<PlannedRead>,
-        /// Whether all values must be from one moment. This takes two rounds, repeated until the values agree or the
-        /// deadline passes. Otherwise one round suffices.
+        /// Whether all values must come from one consistent snapshot. A consistent read takes two rounds. The core
+        /// repeats both until the second validates the first or the deadline passes. Any other read takes one round.
         consistent: bool,
         /// When the client stops waiting.
         deadline: Mono,
@@ -43,8 +43,8 @@ pub enum Input {
         request: RequestId,
         /// The transaction.
         id: TransactionId,
-        /// Groups that may be the home group. All are asked, and the first record decides. The home group must be among
-        /// them. With `settle`, there must be exactly one group.
+        /// Groups that may be the home group. The real home group must be among them. The core queries all of them and
+        /// combines their answers. With `settle`, there must be exactly one group.
         places: Vec<Participant>,
         /// Aborts the transaction with this cause unless it is decided, so that the outcome is definite.
         settle: Option<AbortCause>,

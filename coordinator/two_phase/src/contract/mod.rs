@@ -14,7 +14,8 @@ pub use status::Status;
 
 use fulcrum_types::Mono;
 
-/// The core of a coordinator. It runs many transactions at once, which share only the limit on their number.
+/// The core of a coordinator. It runs many transactions concurrently. They are independent, except for the limit on
+/// their number.
 pub trait Coordinate {
     /// Handles one input and appends the resulting effects in order. `now` must never decrease.
     fn step(&mut self, now: Mono, input: Input, effects: &mut Vec<Effect>);
@@ -24,7 +25,8 @@ pub trait Coordinate {
 
     /// Checks every invariant that one coordinator can verify:
     /// - Every open request belongs to exactly one transaction, read or lookup, and vice versa.
-    /// - Every open call belongs to one of those. Everything that waits has a call or a timer.
+    /// - Every open call belongs to a transaction, read or lookup. Every waiting operation has a call or a timer that
+    ///   advances it.
     /// - The core requests a commit only after every other participant voted yes for the plan's fingerprint.
     /// - Participants and clients receive an abort only if there is proof that the attempt cannot commit.
     /// - No request is answered twice.

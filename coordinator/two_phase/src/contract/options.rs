@@ -5,12 +5,13 @@ use std::time::Duration;
 /// Options of a core. They do not change while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Interval between heartbeats to participants that hold locks. It must be well below their in-doubt timeout (1 s).
+    /// Interval between heartbeats to participants that hold locks. It must be well below the participants' in-doubt
+    /// timeout (1 s).
     pub heartbeat: Duration,
     /// Maximum time to collect votes, even if the client's deadline is later. Other transactions wait for the locks
     /// meanwhile.
     pub prepare_max: Duration,
-    /// Part of the client's time that is reserved to record the decision.
+    /// The time before the client's deadline that is reserved for recording the decision.
     pub decide_reserve: Duration,
     /// Pause before a failed call is repeated.
     pub pause: Duration,

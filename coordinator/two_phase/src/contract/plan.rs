@@ -1,4 +1,4 @@
-//! A client's request, split by group. The caller makes it from the request and the cluster map.
+//! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
 use bytes::Bytes;
 use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, TransactionId};
@@ -24,7 +24,8 @@ pub struct Plan {
 pub struct PlannedPart {
     /// The group.
     pub participant: Participant,
-    /// The newest log position of the group that the client has seen. Replicas without that history reject the request.
+    /// The newest log position of the group that the client has seen. A replica whose history lacks this position
+    /// rejects the request.
     pub seen: Option<LogPosition>,
     /// The reads, conditions and writes.
     pub part: Part,
@@ -35,7 +36,8 @@ pub struct PlannedPart {
 pub struct PlannedRead {
     /// The group.
     pub participant: Participant,
-    /// The newest log position of the group that the client has seen. Replicas without that history reject the request.
+    /// The newest log position of the group that the client has seen. A replica whose history lacks this position
+    /// rejects the request.
     pub seen: Option<LogPosition>,
     /// The keys.
     pub keys: Vec<Bytes>,

@@ -106,7 +106,7 @@ impl Simulation {
         }
     }
 
-    /// Lists requests without a response at coordinators that did not crash since the request.
+    /// Lists requests that got no response although their coordinator has not crashed since they were sent.
     fn unanswered(&self) -> Vec<String> {
         let is_running = |core: (char, u32)| self.world.cores.get(&core.0).is_some_and(|c| c.incarnation == core.1);
         let open = self.requests.iter();

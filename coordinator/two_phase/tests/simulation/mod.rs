@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-/// A maximum transaction age that can pass within a simulation, in milliseconds.
+/// A maximum transaction age short enough to elapse within a simulation, in milliseconds.
 const SHORT_MAX_AGE: u64 = 2_500;
 
-/// The content of a request. `Look` has the transaction and the group that was asked.
+/// The content of a request. `Look` is an outcome lookup, with the transaction and the queried group.
 enum Asked {
     Commit(Plan),
     Look(TransactionId, u64),
@@ -26,7 +26,7 @@ enum Asked {
         counter: usize,
         consistent: bool,
     },
-    /// Whether these earlier reads were from one moment.
+    /// Asks whether these earlier reads form one consistent snapshot.
     Validity(Vec<Option<Bytes>>),
 }
 
@@ -52,7 +52,7 @@ pub struct Simulation {
     rng: Rng,
     pub world: World,
     names: Vec<char>,
-    /// Probability in percent that a group without a primary regains a primary in a step of 25 ms.
+    /// Probability in percent, per 25 ms step, that a group without a primary regains one.
     recovery: u64,
     /// The groups that store each counter.
     counters: Vec<Vec<u64>>,
@@ -60,7 +60,7 @@ pub struct Simulation {
     /// Transactions with a condition that holds whenever their read is valid.
     tests: BTreeSet<TransactionId>,
     requests: BTreeMap<RequestId, Request>,
-    /// Commits to send later, with their time.
+    /// Delayed commits, each with the time at which to send it.
     later: Vec<(u64, Plan)>,
     sequence: u64,
     seen: usize,
@@ -262,8 +262,8 @@ impl Simulation {
         }
     }
 
-    /// Reads a counter in one group, tests that another group has the same value, and writes a key that no transaction
-    /// reads. The condition holds whenever the read is valid.
+    /// Builds a transaction that reads a counter in one group and has the condition that another group stores the same
+    /// value. It writes a key that no transaction reads. The condition holds whenever the read is valid.
     fn test_plan(&mut self) -> Option<Plan> {
         let counter = 1 + self.rng.index(self.counters.len() - 1);
         let groups = self.counters.get(counter)?.clone();
@@ -397,7 +397,7 @@ impl Simulation {
                 flight.answer = None;
                 self.world.pass(at);
             }
-            // A copy that arrives at any later time. Its response is not needed.
+            // Duplicates the call. The copy can arrive at any later time, and its response is discarded.
             6..10 => {
                 let mut copy = flight.clone();
                 if let Source::Core(name, _) = copy.from {
@@ -465,7 +465,7 @@ impl Simulation {
         let mut plan = self.plan();
         self.counters = all;
         self.plans = known;
-        // `plan` used a list with only this counter, so it planned for the key of counter 0.
+        // `plan` saw a list with only this counter, so it used the key of counter 0. Substitute this counter's key.
         for planned in &mut plan.parts {
             let key = key(counter);
             let group = self.world.groups.get(&planned.participant.group.0);
@@ -487,7 +487,7 @@ impl Simulation {
         }
     }
 
-    /// Checks new responses to clients, as far as this is possible immediately.
+    /// Checks new responses to clients. Checks that need the final state run at the end of the simulation.
     fn listen(&mut self) {
         while let Some((request, result)) = self.world.reported.get(self.seen).cloned() {
             self.seen += 1;

@@ -1,5 +1,5 @@
-//! A simulated shard group: the commands of `docs/transactions.md` on a map, without replication. A real group waits
-//! for a lock. The simulated group answers `LOCKED` at once.
+//! A simulated shard group. It runs the commands of `docs/transactions.md` on an in-memory map, without replication.
+//! Where a real group waits for a lock, the simulated group answers `LOCKED` at once.
 
 use bytes::Bytes;
 use fulcrum_types::{
@@ -54,7 +54,7 @@ pub struct Group {
     pub records: BTreeMap<TransactionId, Record>,
     /// Transactions for which the group has a call in flight.
     pub asking: BTreeSet<TransactionId>,
-    /// Participants that have not confirmed the decisions of this home group.
+    /// For each transaction that this home group committed, the participants that have not confirmed the decision.
     pub unresolved: BTreeMap<TransactionId, BTreeSet<Participant>>,
     pub history: History,
 }
@@ -413,7 +413,7 @@ pub fn observed(version: Version, value: Option<Bytes>) -> Observed {
     Observed { version, value }
 }
 
-/// Returns the value that an intent would leave.
+/// Returns the value that the key would have if the intent were committed.
 pub fn intended(held: &Prepared, key: &Bytes) -> Option<Observed> {
     let write = held.part.writes.iter().find(|write| write.key == *key)?;
     let value = write.mutation.value().cloned();

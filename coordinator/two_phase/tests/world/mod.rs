@@ -14,8 +14,9 @@ use group::{Group, Outcome, Record, intended, place, values};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Timeouts in milliseconds: of a participant without a heartbeat, of a participant in any case, and of a home group
-/// with unresolved participants.
+/// Timeouts in milliseconds. A participant asks the home group for the decision after `IN_DOUBT_TIMEOUT` without a
+/// heartbeat, or `IN_DOUBT_MAX` after its prepare at the latest. A home group notifies unresolved participants after
+/// `HOME_TIMEOUT`.
 const IN_DOUBT_TIMEOUT: u64 = 1_000;
 const IN_DOUBT_MAX: u64 = 4_000;
 const HOME_TIMEOUT: u64 = 2_000;
@@ -161,7 +162,7 @@ impl World {
         }
     }
 
-    /// The group executes a call. The call stays in flight until [`Self::pass`] delivers the response.
+    /// Executes a call at its group. The call stays in flight until [`Self::pass`] delivers the response.
     pub fn apply(&mut self, at: usize) {
         let Some(flight) = self.flights.get(at).cloned() else {
             return;

@@ -19,7 +19,7 @@ pub fn source(source: Source) -> String {
     }
 }
 
-/// Scripts number their transactions. Each one begins when the script first names it.
+/// Formats a transaction id as `t` followed by the number that the script gave the transaction.
 pub fn id(id: TransactionId) -> String {
     format!("t{}", id.sequence.0)
 }

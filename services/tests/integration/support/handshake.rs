@@ -1,4 +1,4 @@
-//! TLS connections that tests open by hand, to see exactly what an unknown caller sees.
+//! Manually opened TLS connections, which show a test exactly what an unauthenticated caller sees.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -94,7 +94,7 @@ pub async fn handshake(
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         stream.write_all(PREFACE).await?;
         stream.flush().await?;
-        // A server that accepts the caller sends its settings. Otherwise it sends an alert.
+        // A server that accepts the caller sends an HTTP/2 `SETTINGS` frame. Otherwise it sends a TLS alert.
         let mut first = [0; 9];
         stream.read_exact(&mut first).await?;
         Ok(TlsConnection { stream, pings: 0 })
@@ -136,7 +136,7 @@ pub async fn is_closed_by_server(address: &str, said: &[u8]) {
     stream.write_all(said).await.unwrap();
     let mut answer = Vec::new();
     let end = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
-    // A reset also closes the connection.
+    // Ignore read errors: a connection reset also counts as a closed connection.
     let _ = end.expect("the server did not close the connection");
     let is_alert = |answer: &[u8]| answer.len() == 7 && answer[0] == ALERT;
     assert!(
@@ -145,11 +145,11 @@ pub async fn is_closed_by_server(address: &str, said: &[u8]) {
     );
 }
 
-/// The handshake message of a TLS 1.1 client.
+/// Returns the `ClientHello` record of a TLS 1.1 client.
 pub fn old_handshake() -> Vec<u8> {
     let mut hello = vec![3, 2];
     hello.extend([7; 32]);
-    // No session, two cipher suites of that time, no compression.
+    // No session id, two TLS 1.1 cipher suites, no compression.
     hello.extend([0, 0, 4, 0, 0x2f, 0, 0x35, 1, 0]);
     let length = u8::try_from(hello.len()).unwrap();
     let mut record = vec![22, 3, 1, 0, length + 4, 1, 0, 0, length];

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 const NODE: &str = env!("CARGO_BIN_EXE_fulcrum-shard-node");
 const ROUTER: &str = env!("CARGO_BIN_EXE_fulcrum-router");
 const COORDINATOR: &str = env!("CARGO_BIN_EXE_fulcrum-coordinator");
-/// Generous, because the machine may be busy.
+/// Timeout for all waits. It is long, because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -37,7 +37,7 @@ pub async fn until(what: &str, mut so: impl FnMut() -> bool) {
     }
 }
 
-/// Sends a probe. Returns the status code and the response.
+/// Sends an HTTP `GET` to a health or metrics endpoint. Returns the status code and the response.
 pub fn probe(address: &str, path: &str) -> (u16, String) {
     let ask = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
@@ -55,7 +55,7 @@ pub fn probe(address: &str, path: &str) -> (u16, String) {
 /// A service in its own process.
 pub struct Service {
     child: Child,
-    /// The line that the process prints once it serves.
+    /// Receives the line that the process prints once it serves.
     said: mpsc::Receiver<String>,
     log: PathBuf,
 }
@@ -160,7 +160,7 @@ pub struct World {
     pub probed: Vec<String>,
     pub router: Option<Service>,
     pub router_address: String,
-    /// Probe address of the router, also before it serves.
+    /// Health probe address of the router. It is available before the router serves.
     pub router_probed: String,
     /// Probe address of the coordinator.
     pub coordinator_probed: String,

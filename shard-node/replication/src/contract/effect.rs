@@ -26,15 +26,15 @@ pub struct Divergence {
     /// The epoch that lost the entries. If `complete`, the last epoch that this replica led. Otherwise, the epoch of
     /// the last lost entry.
     pub old_epoch: Epoch,
-    /// The entries were replaced by the history of this epoch.
+    /// The epoch whose history replaced the lost entries.
     pub new_epoch: Epoch,
     /// Last position that both histories share.
     pub common: LogPosition,
     /// The lost entries in log order, as far as the log still has them. Empty if nothing was lost, or if only the
     /// number of lost entries is known.
     pub entries: Vec<Entry>,
-    /// Highest index that the old primary may have acknowledged. If that is in doubt, the entries count as
-    /// acknowledged.
+    /// Highest index that the old primary may have acknowledged. If it is uncertain whether an entry was acknowledged,
+    /// the entry counts as acknowledged.
     pub acknowledged_through: Index,
     /// Whether the former primary of `old_epoch` made this record from a complete log. If so, the record covers every
     /// acknowledged entry that the epoch lost. Records of other replicas can lack entries that those replicas never
@@ -96,7 +96,7 @@ pub enum LogChange {
         /// The replica that had won `old_epoch`, if known.
         deposed: Option<Member>,
     },
-    /// Records lost entries. This write comes before the one that removes them from the log.
+    /// Records lost entries. The core emits this write before the write that removes the entries from the log.
     Diverged(Divergence),
     /// Records that no write was acknowledged in this epoch. The primary of an earlier epoch must then report the
     /// losses.
@@ -117,7 +117,8 @@ pub enum LogChange {
     },
     /// Replaces the state by the staged snapshot, empties the log and stores the hard state, atomically.
     ///
-    /// The runner must discard all unused read permits and ask again. This also applies to [`LogChange::DropState`].
+    /// The runner must discard all unused read permits and request new ones. This also applies to
+    /// [`LogChange::DropState`].
     InstallSnapshot {
         /// The transfer that staged the snapshot.
         transfer: TransferId,
@@ -132,7 +133,7 @@ pub enum LogChange {
     ///
     /// The runner stores the hard state atomically with the deletion.
     DropState {
-        /// The new hard state. It contains a new data id, with which the replica must start from then on (rule 5).
+        /// The new hard state. It contains a new data id, which the replica must use on every later start (rule 5).
         hard_state: HardState,
     },
 }
@@ -142,14 +143,14 @@ pub enum LogChange {
 pub struct ReadPermit {
     /// The state machine must have applied this index before the read is evaluated.
     pub at: Index,
-    /// Check the clock again after evaluating the read. If this moment has passed, discard the result and ask again,
-    /// because the lease may have expired.
+    /// Deadline of the permit. The runner must check the clock again after evaluating the read. If the deadline has
+    /// passed, the lease may have expired: discard the result and request a new permit.
     pub recheck_before: Option<Mono>,
-    /// Moment on this node's clock. The result contains every write that was acknowledged before it, so the staleness
-    /// is `now - fresh_as_of`.
+    /// A time on this node's clock. The result contains every write that was acknowledged before this time, so the
+    /// staleness is `now - fresh_as_of`.
     pub fresh_as_of: Option<Mono>,
-    /// Parts per million by which to extend `now - fresh_as_of`. Covers the clock drift if the proof involves two
-    /// clocks, otherwise 0.
+    /// Clock drift margin to add to `now - fresh_as_of`, in parts per million. It is 0 unless the proof involves two
+    /// clocks.
     pub drift_ppm: u32,
     /// Proof of the staleness bound.
     pub basis: StalenessBasis,
@@ -185,7 +186,7 @@ pub enum Answered {
     Rejected(ReadError),
 }
 
-/// Why a proposal was rejected. It was not ordered and never will be.
+/// Why a proposal was rejected. The proposal was not appended to the log and never will be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposalError {
     /// Only the primary orders proposals.
@@ -229,15 +230,15 @@ pub enum Effect {
         /// The last entry to apply.
         through: Index,
     },
-    /// The proposal was ordered. If this replica is deposed before it acknowledges the proposal, the outcome is
-    /// unknown.
+    /// The proposal was appended to the log. If this replica is deposed before it acknowledges the proposal, the
+    /// outcome is unknown.
     Proposed {
         /// The proposal.
         id: ProposalId,
         /// Position of the proposal in the log.
         position: LogPosition,
     },
-    /// The proposal was rejected. It was not ordered and never will be.
+    /// The proposal was rejected. It was not appended to the log and never will be.
     ProposalRejected {
         /// The proposal.
         id: ProposalId,
@@ -263,7 +264,7 @@ pub enum Effect {
         /// Replicas that have the entries on disk.
         by: Vec<NodeId>,
     },
-    /// Answer UNKNOWN to all proposals up to this index that were ordered here and not acknowledged.
+    /// Answer UNKNOWN to all proposals up to this index that this replica appended but has not acknowledged.
     Abandon {
         /// The last proposal to answer.
         through: Index,
@@ -319,8 +320,8 @@ pub enum Effect {
         /// The transfer.
         transfer: TransferId,
     },
-    /// Store a chunk of an incoming snapshot separately from the state. Chunk 0 discards earlier chunks. Chunks must be
-    /// durable only when [`LogChange::InstallSnapshot`] is.
+    /// Store a chunk of an incoming snapshot separately from the state. Chunk 0 discards earlier chunks. The chunks
+    /// need not be durable until [`LogChange::InstallSnapshot`] is durable.
     SnapshotStage {
         /// The transfer.
         transfer: TransferId,

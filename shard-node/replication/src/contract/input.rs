@@ -1,4 +1,4 @@
-//! Inputs: everything that can happen to a core.
+//! Inputs: the events that a runner passes to a core.
 
 use super::effect::SnapshotMeta;
 use super::message::Message;
@@ -61,7 +61,7 @@ pub struct Restored {
     pub boot: BootId,
     /// Identity of the data. If acknowledged data may be missing, the runner must pass a new id (rule 5).
     pub data: DataId,
-    /// Whether the disk is an older copy of itself. `data` is then a new id.
+    /// Whether the disk has reverted to an older copy. `data` is then a new id.
     pub reverted: bool,
     /// The last durable hard state. None on an empty disk.
     pub hard_state: Option<HardState>,
@@ -111,7 +111,7 @@ pub struct SnapshotChunk {
     pub last: Option<SnapshotMeta>,
 }
 
-/// Everything that can happen to a core.
+/// An event that the runner passes to a core.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// Time has passed. The runner must send this at least four times per heartbeat interval.
@@ -134,10 +134,11 @@ pub enum Input {
         /// The commands, in the order in which they enter the log.
         commands: Vec<Proposal>,
     },
-    /// Something expires at the replicated time `due`, and only log entries advance the time of the state machine.
+    /// Asks the primary to advance replicated time, because something expires at `due`. Only log entries advance the
+    /// time of the state machine.
     ///
-    /// The primary orders a no-op if `due` has come, a write would be accepted, and no other entry is in flight.
-    /// Otherwise the core does nothing, and the runner must send this input again later.
+    /// The primary appends a no-op if replicated time has reached `due`, a write would be accepted, and no other entry
+    /// is in flight. Otherwise the core does nothing, and the runner must send this input again later.
     ExpiryTick {
         /// Replicated time of the expiry.
         due: ReplicatedTime,
@@ -199,12 +200,13 @@ pub enum Input {
         node: NodeId,
     },
     /// This node is about to stop. A primary hands over. A backup asks to leave the in-sync set, and leaves it if
-    /// enough other members remain. Applies until the process ends.
+    /// enough other members remain. The core stays in this leaving state until the process ends.
     Leave,
     /// Starts the group from this replica, although it is not in the in-sync set. An operator may command this only if
     /// no member of the set can return with its data. Acknowledged writes can be lost.
     ForcePromotion {
-        /// The configuration whose members are known to be lost. The core ignores the input if another one is in force.
+        /// Version of the configuration whose members are known to be lost. The core ignores the input if the current
+        /// configuration has another version.
         checked: ConfigVersion,
     },
 }

@@ -13,8 +13,8 @@ pub struct SlowLimits {
     pub remove_after: Duration,
     /// A removed replica is fast again while its delay stays below this.
     pub return_below: Duration,
-    /// A removed replica returns after it has been fast for this long. The time doubles, up to 16 times this value, if
-    /// the replica becomes slow again soon after its return.
+    /// A removed replica rejoins the in-sync set after it has been fast for this long. The wait doubles, up to 16 times
+    /// this value, if the replica becomes slow again soon after it rejoins.
     pub return_after: Duration,
 }
 
@@ -60,7 +60,7 @@ pub struct Options {
     /// Maximum lag of a backup in `async`, in entries. A learner may join the in-sync set once its lag is at most a
     /// quarter of this (hysteresis).
     pub lag_entries: u64,
-    /// When a slow backup leaves the in-sync set (`sync`), and when a slow primary hands over.
+    /// Limits after which a slow backup leaves the in-sync set (`sync`) and a slow primary hands over.
     pub slow: SlowLimits,
     /// If the in-sync set shrinks below `min_in_sync`, writes in flight wait this long for it to grow again. Then they
     /// are answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
@@ -68,8 +68,8 @@ pub struct Options {
     /// Interval between retries of configuration changes, metadata reads and probes of peers. It is also the delay
     /// between the campaigns of candidates with consecutive ranks.
     pub retry_after: Duration,
-    /// Minimum time between two failovers of the group. A failover that comes within twice the current pause doubles
-    /// the pause. A replica need not wait if the primary's node has no lease at the metadata store.
+    /// Initial minimum pause between two failovers of the group. The pause doubles if the next failover happens within
+    /// twice the current pause. A replica skips the pause if the primary's node has no lease at the metadata store.
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,
@@ -77,14 +77,14 @@ pub struct Options {
     pub append_bytes: usize,
     /// Limit for the entries that were sent to one peer and not acknowledged, in bytes. One message can exceed it.
     pub in_flight_bytes: usize,
-    /// Size of the applied entries that the log retains for lagging peers, in bytes. A peer that lags further receives
-    /// a snapshot.
+    /// How many bytes of applied entries the log retains for lagging peers. A peer that lags further receives a
+    /// snapshot.
     ///
-    /// During a snapshot transfer, the log can grow to 8 times this size, and at least to `in_flight_bytes`. The limit
-    /// doubles, up to 16 times, after each transfer that was too slow for the load.
+    /// During a snapshot transfer, the log may grow to 8 times this size or to `in_flight_bytes`, whichever is larger.
+    /// This limit doubles after each transfer that was too slow for the write load, up to 16 times its initial value.
     pub retain_bytes: usize,
-    /// Maximum difference between the wall clocks of two nodes. A node that differs by more from most of its peers lets
-    /// other replicas campaign first (rule 11).
+    /// Maximum difference between the wall clocks of two nodes. If a node's clock differs from those of most peers by
+    /// more than this, the node lets other replicas campaign first (rule 11).
     pub wall_skew_max: Duration,
     /// Maximum number of proposals that may wait in the core. The same limit applies to reads. Further requests are
     /// rejected as overload.
@@ -149,7 +149,7 @@ impl Options {
             ));
         }
         if self.min_in_sync == 0 {
-            return Err("min_in_sync must be at least 1, because the primary counts".into());
+            return Err("min_in_sync must be at least 1, because it includes the primary".into());
         }
         Ok(())
     }

@@ -18,8 +18,8 @@ pub struct HardState {
     pub epoch_starts: Vec<(Epoch, Index)>,
     /// The last epoch in which this replica voted, and the candidate that it voted for. `raft` and `paxos` only.
     pub voted: Option<(Epoch, NodeId)>,
-    /// The last epoch that this replica led. After a restart, it cannot lead that epoch again (rule 3). 0: none, or
-    /// nothing is left to report about it.
+    /// The last epoch that this replica led. After a restart, the replica cannot lead that epoch again (rule 3). The
+    /// value is 0 if the replica led no epoch, or has no losses of that epoch left to report.
     pub led: Epoch,
     /// The newest epoch that began by a forced start, including a forced start that this replica has yet to complete
     /// (rule 5). 0: none.
@@ -84,12 +84,12 @@ pub struct Status {
     pub needs_forced_start: bool,
     /// The primary's view of its peers. Empty at other replicas.
     pub peers: Vec<PeerStatus>,
-    /// Logs that other replicas have reported within the last two `grace` periods. Replicas report them only while
-    /// there is no primary.
+    /// Log positions that other replicas have reported within the last two `grace` periods. Replicas report them only
+    /// while there is no primary.
     pub probed: Vec<ProbedReplica>,
 }
 
-/// A log that another replica has reported.
+/// The end of another replica's log, as reported by that replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbedReplica {
     /// The replica, with its current data id.

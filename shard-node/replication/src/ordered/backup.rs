@@ -21,13 +21,14 @@ pub(super) struct Backup {
     pub(super) held: Index,
     /// The primary's commit index, as last reported in this epoch.
     pub(super) leader_commit: Index,
-    /// Newest reading of the primary's clock in this epoch. `round` is the newest confirming round.
+    /// `heartbeat_ack` is the newest reading of the primary's clock received in this epoch. `round` is the newest
+    /// confirming round.
     pub(super) heartbeat_ack: Option<Mono>,
     pub(super) round: u64,
     /// End of the promise not to take over, on this node's clock.
     pub(super) promise_until: Mono,
-    /// End of the waiting time after a start. This incarnation does not know the promises of earlier ones, so it waits
-    /// one full `grace` (rule 1). A hand-over does not shorten this time.
+    /// End of the startup grace period. This incarnation does not know the promises of earlier incarnations, so it
+    /// waits one full `grace` before it campaigns (rule 1). A hand-over does not shorten the wait.
     pub(super) start_grace_until: Mono,
     /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
     /// campaigning.
@@ -43,9 +44,9 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Creates the state after a start. The replica waits one `grace` before it campaigns, unless it led the newest
-    /// epoch that it knows. In that case it has promised nothing since, because it would have had to persist a newer
-    /// epoch first.
+    /// Creates the state at startup. The replica waits one `grace` before it campaigns, unless it led the newest epoch
+    /// that it knows. In that case it has made no promise since it led, because a replica persists a newer epoch before
+    /// it promises.
     pub(super) fn after_start(options: &Options, hard: &HardState, me: Member, now: Mono) -> Self {
         let c = &hard.configuration;
         let led_last =
@@ -87,8 +88,8 @@ impl Backup {
         self.campaign.reset();
     }
 
-    /// Processes the heartbeat data of a message. Gives the promise that the primary asks for, or drops the promises
-    /// that it releases.
+    /// Processes the heartbeat data of a message. Renews the promise not to take over, or ends it if the primary
+    /// releases it.
     fn take_heartbeat(&mut self, now: Mono, options: &Options, heartbeat: HeartbeatClocks) {
         let clock = Some(heartbeat.primary_clock);
         if clock <= self.released || (heartbeat.unleased && clock <= self.heartbeat_ack) {
@@ -106,11 +107,12 @@ impl Backup {
         self.campaign.reset();
     }
 
-    /// Ends the promise, because the primary had no lease when its clock showed `at`. The primary no longer counts
-    /// acknowledgements of heartbeats up to then.
+    /// Ends the promise not to take over, because the primary had no lease at time `at` on its own clock. The primary
+    /// no longer counts acknowledgements of heartbeats sent up to `at`.
     ///
-    /// This also ends promises to primaries of earlier epochs. Their leases have ended, because the current primary was
-    /// in their in-sync sets. It took over only after its own promise to them had expired or been released.
+    /// This also ends promises to primaries of earlier epochs, whose leases have already ended. The current primary was
+    /// in the in-sync sets of those epochs. It took over only after its own promises to those primaries had expired or
+    /// been released.
     pub(super) fn release_promises(&mut self, now: Mono, at: Mono) {
         self.released = Some(at);
         if self.promise_until > now {
@@ -147,8 +149,8 @@ impl OrderedReplica {
         *self.backup.leader.get_or_insert(from) == from || planted!(self, DropFencing)
     }
 
-    /// Appends the primary's entries and processes its heartbeat data. Returns whether the entries fit. The log then
-    /// equals the primary's log up to the last of them.
+    /// Appends the primary's entries and processes its heartbeat data. Returns whether the entries were accepted. If
+    /// so, this log matches the primary's log up to the last of these entries.
     pub(super) fn on_append(
         &mut self,
         now: Now,
@@ -166,7 +168,7 @@ impl OrderedReplica {
             self.hard.forced = heartbeat.forced;
             self.persist_hard_state(effects);
         }
-        // Record the primary's commit index even if the entries do not fit. If this replica becomes primary, it then
+        // Record the primary's commit index even if the entries are rejected. If this replica becomes primary, it then
         // knows how many entries it lacks.
         self.backup.leader_commit = self.backup.leader_commit.max(commit);
         if self.lacks_acknowledged(header, previous, commit, heartbeat) {
@@ -182,8 +184,8 @@ impl OrderedReplica {
         if let Some(first) = fresh.first().map(|e| e.position) {
             let conflict = first.index <= self.log.last().index;
             if conflict && self.must_keep(first.index) {
-                // This replica may have been removed from the in-sync set without knowing it. Only a member must keep
-                // the entries.
+                // Only a member of the in-sync set must keep the conflicting entries. Reread the configuration, because
+                // this replica may have been removed from the set without knowing it.
                 self.read_configuration(now, effects);
                 return false;
             }
@@ -194,9 +196,10 @@ impl OrderedReplica {
             self.append(fresh.to_vec(), effects);
         }
         self.backup.matched = self.backup.matched.max(through);
-        // The commit index confirms the log only from this epoch's first entry on. Before that, it can be lower than
-        // what the previous primary acknowledged. A message to an earlier incarnation does not confirm the log either,
-        // because that incarnation may have acknowledged more later.
+        // Decide whether this log provably holds every entry that this replica has acknowledged. Reaching the commit
+        // index proves this only once the log contains an entry of this epoch. Until then, the commit index can be
+        // lower than the index that the previous primary acknowledged. A message addressed to an earlier incarnation
+        // proves nothing, because that incarnation may have acknowledged more entries afterwards.
         let of_this_epoch = self.log.epoch_at(through) == Some(self.hard.epoch);
         let is_current = heartbeat.returned_boot == self.boot && through >= heartbeat.acknowledged;
         self.confirmed |= of_this_epoch && is_current && through >= commit;
@@ -250,8 +253,8 @@ impl OrderedReplica {
         self.raise_commit(now, self.backup.leader_commit.min(limit), effects);
     }
 
-    /// Acknowledges the matched entries and the newest heartbeat, which includes the promise. Sends nothing while the
-    /// disk or the state machine is stuck.
+    /// Acknowledges the matched entries and the newest heartbeat. The acknowledgement carries the promise not to take
+    /// over. Sends nothing while the disk or the state machine is stuck.
     pub(super) fn acknowledge(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let (Some(leader), Some(heartbeat_ack)) = (self.backup.leader, self.backup.heartbeat_ack) else {
             return;

@@ -15,16 +15,16 @@ pub struct HeartbeatClocks {
     /// The newest reading of the recipient's clock that the primary has seen. Set only if the primary's lease was valid
     /// when it sent the message.
     pub returned_backup_clock: Option<Mono>,
-    /// The recipient's incarnation that sent this reading. For another incarnation, the reading proves nothing (rule
-    /// 4).
+    /// The recipient's incarnation that sent `returned_backup_clock`. The reading proves nothing to another incarnation
+    /// (rule 4).
     pub returned_boot: BootId,
-    /// The group's replicated time when the primary sent the message, if the primary knows it. The backup continues
-    /// from it (rule 11).
+    /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
+    /// replicated time to this value (rule 11).
     pub time: Option<ReplicatedTime>,
     /// The primary cannot get a lease. It asks for no promise and releases the promises for all earlier heartbeats.
     pub unleased: bool,
-    /// Highest index that the recipient has acknowledged as durable in this epoch, in any incarnation. A backup with a
-    /// shorter log runs on an older copy of its disk.
+    /// Highest index that the recipient has acknowledged as durable in this epoch, in any incarnation. If the
+    /// recipient's log is shorter, its disk has reverted to an older copy.
     pub acknowledged: Index,
     /// The data id under which the recipient acknowledged that index.
     pub acknowledged_data: DataId,
@@ -32,7 +32,7 @@ pub struct HeartbeatClocks {
     pub forced: Epoch,
 }
 
-/// Extent of a replica's log. Replicas compare it before one of them campaigns.
+/// Extent of a replica's log. Replicas compare their extents before one of them campaigns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogExtent {
     /// Position of the last log entry.
@@ -79,8 +79,8 @@ pub enum Body {
         round: u64,
         /// The backup's own clock when it sent the message.
         own_clock: Mono,
-        /// The backup's node is about to stop. The primary should remove it from the in-sync set, so that commits do
-        /// not wait for it later.
+        /// The backup's node is about to stop. The primary should remove the backup from the in-sync set, so that
+        /// commits do not wait for a stopped node.
         leaving: bool,
     },
     /// Backup to primary: the log does not contain the `previous` entry of a [`Body::Append`].
@@ -92,9 +92,10 @@ pub enum Body {
         /// As in [`Body::Acknowledge`]. It distinguishes a newer incarnation from an older one.
         heartbeat_ack: Mono,
     },
-    /// Any replica to one with an older epoch or configuration: the newest configuration that the sender has accepted.
+    /// Any replica to a peer with an older epoch or configuration: the newest configuration that the sender has
+    /// accepted.
     Stale {
-        /// The configuration. It is as reliable as one read from the metadata store, and it saves that read.
+        /// The configuration. The recipient can trust it like one from the metadata store, and need not read the store.
         configuration: GroupConfiguration,
     },
     /// Primary to learner: a chunk of a snapshot.
@@ -121,9 +122,9 @@ pub enum Body {
     ProbeReply {
         /// Extent of the sender's log.
         extent: LogExtent,
-        /// In `sync` and `async`: whether the sender can campaign once its promises have ended. It is then in the
-        /// in-sync set, and its disk and clock are in order. In `raft` and `paxos`: whether the sender would vote for
-        /// the recipient now.
+        /// In `sync` and `async`: whether the sender can campaign once its promises have ended. This requires
+        /// membership in the in-sync set, a healthy disk and a correct clock. In `raft` and `paxos`: whether the sender
+        /// would vote for the recipient now.
         eligible: bool,
         /// Whether the sender's disk works, so that it can follow a primary.
         healthy: bool,
@@ -133,8 +134,8 @@ pub enum Body {
     RequestVote {
         /// End of the candidate's log. All of it is durable.
         last: LogPosition,
-        /// In a planned hand-over, when the old primary gave up its lease, on its own clock. This releases the voter's
-        /// promises for heartbeats of the previous epoch up to then.
+        /// Set in a planned hand-over: the time at which the old primary gave up its lease, on that primary's clock. It
+        /// releases the voter's promises for the previous epoch's heartbeats up to this time.
         given_up_at: Option<Mono>,
     },
     /// Voter to candidate: the voter has durably voted for the candidate in the epoch of the header.
@@ -151,13 +152,13 @@ pub enum Body {
     },
     /// Answer to a [`Body::Fetch`].
     Fetched {
-        /// The last position that both logs share, or the end of the previous part.
+        /// The last position that both logs share, or the last position of the previous `Fetched` message.
         previous: LogPosition,
         /// Consecutive entries.
         entries: Vec<Entry>,
     },
-    /// Primary to a replica that was removed from the group: the committed history. The receiver compares it with its
-    /// log and records the acknowledged entries that were lost, before its data is deleted.
+    /// Primary to a replica that was removed from the group: the committed history. The recipient compares this history
+    /// with its own log. It records the lost acknowledged entries before its node deletes its data.
     History {
         /// Position of the last committed entry.
         committed: LogPosition,

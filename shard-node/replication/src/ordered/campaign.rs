@@ -11,21 +11,21 @@ use crate::contract::{Effect, Header, ProbedReplica};
 use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, LogPosition, Member, Mono, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// By how much a forced start of a voting group raises the epoch.
+/// Number of epochs by which a forced start advances a `raft` or `paxos` group.
 const FORCED_EPOCHS: u64 = 1000;
 
 /// State of an election campaign.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Campaign {
-    /// When the primary gave up its lease so that this replica can take over, on the primary's clock.
+    /// When the primary gave up its lease to hand over to this replica, on the primary's clock.
     pub(super) given_up_at: Option<Mono>,
     /// The election in which this replica is a candidate. `raft` and `paxos` only.
     pub(super) election: Option<Election>,
-    /// An operator has forced this replica to start the group. Not remembered after a restart.
+    /// An operator has forced this replica to start the group. This flag is not persisted.
     pub(super) forced: bool,
     pub(super) probing: Option<Probing>,
     pub(super) deferrals: u32,
-    /// The peers with working disks that answered the probe. Set only if too few of them answered.
+    /// The peers with working disks that answered the probe. `None` if enough peers answered.
     pub(super) reached: Option<BTreeSet<NodeId>>,
     /// A peer with a shorter log has sent a probe, so this replica campaigns without waiting for its rank.
     pub(super) triggered_by_peer: bool,
@@ -127,9 +127,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Whether this replica must not lead the epoch that it has won. This incarnation did not see the compare-and-swap
-    /// succeed, and the disk may be an older copy. An earlier incarnation may therefore have led the epoch, so the
-    /// replica needs a new epoch (rule 3).
+    /// Whether this replica won the current epoch but must not lead it. That is the case if this incarnation did not
+    /// see the compare-and-swap succeed, and the disk may be an older copy. An earlier incarnation may then have led
+    /// the epoch, so the replica needs a new epoch (rule 3).
     pub(super) fn is_doubtful_win(&self) -> bool {
         !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch && !planted!(self, ReuseEpoch)
     }
@@ -149,9 +149,9 @@ impl OrderedReplica {
 
     // ---- reports of logs and data ids between replicas without a primary ----
 
-    /// Reports the log and the data id of this replica to its peers while there is no primary. The peers then notice if
-    /// the group has lost all its data, or if the configured primary has lost its own data and cannot lead again. That
-    /// primary sends its report without waiting.
+    /// Reports this replica's log extent and data id to its peers while there is no primary. From these reports, the
+    /// peers detect that the group has lost all its data, or that the configured primary has lost its data and cannot
+    /// lead again. A configured primary that lost its data reports without waiting for a timeout.
     fn search(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let silent = now.mono >= self.backup.election_timeout_until + self.options.grace;
         let lost_own = self.hard.configuration.primary == Some(self.me.node) && !self.is_member();
@@ -226,7 +226,7 @@ impl OrderedReplica {
     ) {
         self.backup.campaign.note_report(now.mono, from, header, reply.extent);
         if self.is_voting() && header.version < self.hard.configuration.version {
-            // The peer can be a new voter that does not know the newest voters yet.
+            // The peer may be a new voter that does not have the newest configuration yet.
             self.send_configuration(now, from, effects);
         }
         self.compare_extent(from, header, reply.extent, effects);
@@ -237,11 +237,12 @@ impl OrderedReplica {
         }
     }
 
-    /// Logs that other replicas have reported within the last two `grace` periods. Empty while there is a primary.
+    /// Log positions that other replicas have reported within the last two `grace` periods. Empty while there is a
+    /// primary.
     ///
-    /// Without a primary, each replica reports once per `grace`, so one report may get lost. Older reports do not
-    /// count. Their sender may have received more entries since, if its link to the primary failed later than this
-    /// replica's.
+    /// Without a primary, each replica reports once per `grace`, so two periods tolerate one lost report. Older reports
+    /// are ignored. Their sender may have received more entries since, if it stayed connected to the primary longer
+    /// than this replica did.
     pub(super) fn probed(&self, now: Mono) -> Vec<ProbedReplica> {
         if self.primary.is_some() || now < self.backup.election_timeout_until {
             return Vec::new();
@@ -274,7 +275,7 @@ impl OrderedReplica {
         primary.is_some_and(|m| self.lost_its_data(m))
     }
 
-    /// Whether the node is known to hold other data than the configuration lists.
+    /// Whether the member's node is known to have a different data id than the configuration lists.
     fn lost_its_data(&self, member: &Member) -> bool {
         match self.backup.campaign.seen.get(&member.node) {
             _ if member.node == self.me.node => member.data != self.me.data,
@@ -285,7 +286,7 @@ impl OrderedReplica {
 
     // ---- forced start and planned hand-over ----
 
-    /// Prepares a forced start. The replica campaigns once this is durable.
+    /// Prepares a forced start by persisting its epoch. The replica campaigns once that write is durable.
     pub(super) fn on_force(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
         // In `sync` and `async`, a member can campaign without a forced start. In `raft` and `paxos`, even a voter
@@ -303,22 +304,26 @@ impl OrderedReplica {
         self.persist_hard_state(effects);
     }
 
-    /// Updates a forced start for the configuration `next`, and cancels it if it is obsolete. Call it before `next` is in force.
+    /// Updates a pending forced start for the configuration `next`, and cancels it if it is obsolete. Call this before
+    /// adopting `next`.
     ///
-    /// A forced start gives up the data of the members that were known when it was decided. Other members may still have
-    /// their data, so the decision must not apply to them.
+    /// A forced start abandons the data of the in-sync set as it was when the start was decided. It must not apply to a
+    /// different in-sync set, whose members may still have their data.
     pub(super) fn review_forced_start(&mut self, next: &GroupConfiguration) {
         let current = &self.hard.configuration;
         self.backup.campaign.forced &= next.in_sync == current.in_sync;
         let is_won = next.primary == Some(self.me.node);
         if is_won && self.is_voting() && (self.hard.epoch.next()..self.hard.forced).contains(&next.epoch) {
-            // The proposal of an earlier forced start has succeeded late. It needs a certificate as well.
+            // The compare-and-swap of an earlier forced start has succeeded late. Its epoch also needs a loss
+            // certificate.
             self.hard.forced = next.epoch;
         }
-        // If the winner's start was also forced, its next heartbeat says so.
+        // Clear `forced` if another replica won the epoch. If that replica's start was also forced, its next heartbeat
+        // sets `forced` again.
         let began = (current.epoch.next()..=next.epoch).contains(&self.hard.forced);
         let is_lost = began && !is_won;
-        // A voting group changes its configuration without the metadata store, so a proposal can still succeed there.
+        // Never cancel the forced start in `raft` and `paxos`. These groups change their configuration without the
+        // metadata store, so the forced start's compare-and-swap can still succeed in the store.
         let is_cancelled = self.hard.forced > next.epoch && !self.backup.campaign.forced && !self.is_voting();
         if is_lost || is_cancelled {
             self.hard.forced = Epoch::ZERO;
@@ -327,8 +332,8 @@ impl OrderedReplica {
 
     /// The epoch that a forced start begins.
     ///
-    /// A voting group can also begin epochs without the metadata store. If some voters are still running, they must not
-    /// begin an epoch with the same number, so a forced start skips [`FORCED_EPOCHS`].
+    /// A voting group can also begin epochs without the metadata store. Voters that are still running must not begin an
+    /// epoch with the same number, so a forced start advances the epoch by [`FORCED_EPOCHS`].
     pub(super) fn next_forced_epoch(&self) -> Epoch {
         match self.is_voting() {
             true => Epoch(self.hard.epoch.0 + FORCED_EPOCHS),
@@ -349,13 +354,13 @@ impl OrderedReplica {
         let by_primary = c.epoch == self.hard.epoch && c.primary == Some(from) && self.primary.is_none();
         let complete =
             self.log.last() == last && self.backup.matched == last.index && self.disk.persisted() == last.index;
-        // If this replica has since promised something for a later heartbeat, that promise remains valid. The primary
-        // has then cancelled the hand-over.
+        // If this replica acknowledged a heartbeat sent after `given_up_at`, the primary has cancelled the hand-over.
+        // The promise for that heartbeat remains valid.
         let promised_later = self
             .backup
             .heartbeat_ack
             .is_none_or(|heartbeat_ack| heartbeat_ack > given_up_at);
-        // If this replica's clock seems wrong, it does not take over. The old primary then continues.
+        // If this replica's wall clock seems wrong, it does not take over. The old primary then keeps leading.
         let may_take_over = self.is_member() && !self.wall_is_suspect(now);
         if !by_primary || !complete || promised_later || !may_take_over {
             return;

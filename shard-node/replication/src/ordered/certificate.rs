@@ -2,12 +2,12 @@
 //!
 //! - The new primary opens the certificate. The extent of the loss is unknown at that time.
 //! - A replica with a diverged log records the lost entries on disk before it removes them ([`LogChange::Diverged`]).
-//! - An old primary that lost nothing writes an empty record. The record of an old primary is complete, because it has
-//!   every entry that it acknowledged. Records of other replicas can be incomplete.
+//! - An old primary that lost nothing writes an empty record. The record of an old primary is complete, because its log
+//!   has every entry that it acknowledged. Records of other replicas can be incomplete.
 //!
 //! # Empty epochs
-//! An epoch acknowledged nothing if its winner never led it or never had a lease. The primary of the epoch before it
-//! must then report instead ([`fulcrum_types::LossReports`]). Three records show that an epoch is empty:
+//! An epoch acknowledged nothing if its winner never led it or never had a lease. The primary of the preceding epoch
+//! must then report the losses instead ([`fulcrum_types::LossReports`]). Three records show that an epoch is empty:
 //!
 //! - The winner records that it never led the epoch, as soon as a newer one begins ([`LogChange::EmptyEpoch`]).
 //! - A winner that never learned of its election records which epochs it missed ([`LogChange::EpochNeverLed`]). The
@@ -16,12 +16,12 @@
 //!   epoch's primary could not get a lease without that member's promise.
 //!
 //! # Entries below the commit index
-//! If committed entries are lost, the state of the replica contains them as well. The replica then deletes its state
-//! and takes a new data id, so that it no longer counts as the same member (rule 5).
+//! If committed entries are lost, the replica's state machine also contains their effects. The replica then deletes its
+//! state and takes a new data id, so that it no longer counts as the same member (rule 5).
 //!
-//! A member of the in-sync set never deletes its state. A compare-and-swap that promotes this member can still succeed,
-//! even one from an earlier incarnation, and the new primary would have no data. Instead, the member does not answer.
-//! The primary then removes the silent member from the set. Only after that does the replica delete its state.
+//! A member of the in-sync set never deletes its state. A pending compare-and-swap, even from an earlier incarnation,
+//! could still promote this member, and the new primary would have no data. Instead, the member stops answering, so the
+//! primary removes it from the set. The replica deletes its state only after that removal.
 //!
 //! # Replaced replicas
 //! A replica that was removed from the group while it was down is not a peer of any primary. It probes the other
@@ -48,8 +48,8 @@ impl OrderedReplica {
         self.hard.configuration.may_have_lost(epoch, self.options.mode)
     }
 
-    /// Opens a loss certificate if this replica has won the epoch of `next` and entries may be lost. The certificate is
-    /// durable before the configuration, so a crash cannot lose the name of the deposed primary.
+    /// Opens a loss certificate if this replica has won the epoch of `next` and entries may be lost. The certificate
+    /// becomes durable before the new configuration does, so a crash cannot lose the identity of the deposed primary.
     ///
     /// Nothing can be lost if the group had no primary, if the old primary handed over, or if this replica led the old
     /// epoch itself.
@@ -77,8 +77,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Records how many committed entries of the old primary this log lacks, as far as the old primary reported. If the
-    /// old primary returns with its data, its own record replaces this one.
+    /// Records how many committed entries this log lacks, based on the last commit index that the old primary reported.
+    /// If the old primary returns with its data, its own record replaces this one.
     fn record_missing_tail(&mut self, new_epoch: Epoch, effects: &mut Vec<Effect>) {
         let (common, committed) = (self.log.last(), self.backup.leader_commit);
         let old_epoch = self.hard.configuration.epoch;
@@ -105,8 +105,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that this replica led none of the epochs between the current one and that of `next`. It may have won the
-    /// first of them without knowing it. Then only this record names the replica that it deposed.
+    /// Records that this replica led none of the epochs between the current epoch and `next.epoch`. The replica may
+    /// have won the first missed epoch without learning of its win. In that case, only this record names the primary
+    /// that it deposed.
     pub(super) fn note_missed(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let first = self.hard.configuration.epoch.next();
         if self.is_async() && first < next.epoch {
@@ -131,9 +132,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the ending epoch is empty if its primary never had a lease. This replica can be sure of this only
-    /// if it was a member from the beginning of the epoch and acknowledged no heartbeat. It must have been running
-    /// since then, because it does not know the promises of earlier incarnations.
+    /// Records that the ending epoch is empty if its primary never had a lease. This replica knows that only if it was
+    /// a member from the beginning of the epoch and acknowledged no heartbeat. This incarnation must have run for the
+    /// whole epoch, because it does not know the promises of earlier incarnations.
     pub(super) fn note_leaseless(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let ending = &self.hard.configuration;
         let ours = next.primary == Some(self.me.node) && next.epoch == ending.epoch.next();
@@ -200,8 +201,8 @@ impl OrderedReplica {
             _ => last,
         };
         let old_epoch = if complete { led } else { self.log.last().epoch };
-        // `conflicting` can be an older epoch: a replica can win a newer epoch with old entries that this replica never
-        // received. The record still compares everything that this replica held, so it is valid up to the current
+        // `conflicting` can be older than `old_epoch`: a replica can win a newer epoch with old entries that this
+        // replica never received. The record still covers this replica's whole log, so it is valid up to the current
         // epoch.
         let new_epoch = if conflicting > old_epoch {
             conflicting
@@ -218,15 +219,15 @@ impl OrderedReplica {
         };
         self.write(LogChange::Diverged(divergence), effects);
         if led > Epoch::ZERO {
-            // Persist this before the entries are removed. After a crash, the shortened log would otherwise look as if
-            // nothing had been lost.
+            // Persist the reset of `led` before the entries are removed. After a crash, the shortened log would
+            // otherwise look as if nothing had been lost.
             self.hard.led = Epoch::ZERO;
             self.persist_hard_state(effects);
         }
     }
 
-    /// Records that the last epoch led by this replica lost nothing. That is certain once its log matches the primary's
-    /// up to an entry of a newer epoch.
+    /// Records that the last epoch led by this replica lost nothing. That is certain once this replica's log matches
+    /// the primary's log up to an entry of a newer epoch.
     pub(super) fn close_certificate(&mut self, effects: &mut Vec<Effect>) {
         let led = self.hard.led;
         let must_report = self.may_have_lost(led) || led < self.hard.forced;
@@ -269,11 +270,11 @@ impl OrderedReplica {
         self.envelope(now).send(to, body, effects);
     }
 
-    /// Records the entries of this replica's last epoch as primary that the surviving history lacks. Called after the
-    /// replica was removed from the group. It keeps its data until its node deletes it.
+    /// Records which entries of the last epoch led by this replica are missing from the surviving history. Called after
+    /// the replica was removed from the group. The replica keeps its data until its node deletes the data.
     ///
-    /// The sender has committed everything that it inherited. Entries of earlier epochs that are missing from its
-    /// history are therefore lost.
+    /// The sending primary has committed every entry that it inherited. Entries of earlier epochs that are missing from
+    /// its history are therefore lost.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,

@@ -17,11 +17,11 @@ use fulcrum_types::{
 };
 use std::collections::BTreeMap;
 
-/// One replica of one group under primary/backup replication.
+/// One replica of one group in the modes `sync`, `async`, `raft` and `paxos`.
 #[derive(Clone, Debug)]
 pub struct OrderedReplica {
     pub(super) options: Options,
-    /// This node and the id of its data. This replica can campaign only if `in_sync` lists both (rule 5).
+    /// This replica's node id and data id. The replica can campaign only if `in_sync` lists both (rule 5).
     pub(super) me: Member,
     pub(super) boot: BootId,
     /// The newest hard state. It is durable, or a write of it is in flight.
@@ -36,8 +36,8 @@ pub struct OrderedReplica {
     pub(super) primary: Option<Primary>,
     /// State as a backup, including its promises. The promises stay valid when the role changes.
     pub(super) backup: Backup,
-    /// The epoch that this incarnation has recorded as led, or is recording. It cannot lead an epoch that an earlier
-    /// incarnation led (rule 3).
+    /// The epoch that this incarnation has written to the hard state as `led`. The write may still be in flight. An
+    /// incarnation cannot lead an epoch that an earlier incarnation led (rule 3).
     pub(super) marked: Epoch,
     /// The highest epoch that a compare-and-swap of this incarnation has won.
     pub(super) won: Epoch,
@@ -66,8 +66,8 @@ pub struct OrderedReplica {
     pub(super) bug: Option<super::planted::Bug>,
 }
 
-/// Health of this replica. An unhealthy replica sends neither heartbeats nor acknowledgements, so that others can take
-/// over.
+/// Health of this replica. An unhealthy replica sends neither heartbeats nor acknowledgements, so that another replica
+/// can take over.
 #[derive(Clone, Debug)]
 pub(super) struct Health {
     disk: bool,
@@ -106,7 +106,8 @@ impl OrderedReplica {
         let recorded = known && found == restored.data;
         hard.data = restored.data;
         if !recorded {
-            // The last entries that this replica ordered may be missing, so it must not report that nothing was lost.
+            // The data id changed, so the last entries that this replica appended as primary may be missing. The
+            // replica must therefore not report that nothing was lost.
             hard.led = Epoch::ZERO;
         }
         let given_up = Member {
@@ -147,7 +148,8 @@ impl OrderedReplica {
             backup,
             marked: Epoch::ZERO,
             won: Epoch::ZERO,
-            // Only an empty disk proves that nothing was acknowledged. A disk of epoch 0 can be an older copy.
+            // Only an empty disk proves that this replica acknowledged nothing. A disk whose hard state has epoch 0 can
+            // be an older copy.
             confirmed: !known,
             acknowledged_here: None,
             walls: BTreeMap::new(),
@@ -167,13 +169,13 @@ impl OrderedReplica {
         }
     }
 
-    /// Plants a bug that the tests must find.
+    /// Injects a deliberate bug that the tests must find.
     #[cfg(feature = "planted-bugs")]
     pub fn set_bug(&mut self, bug: super::planted::Bug) {
         self.bug = Some(bug);
     }
 
-    /// Plants a bug in a new replica.
+    /// Injects a deliberate bug into a new replica.
     #[cfg(feature = "planted-bugs")]
     #[must_use]
     pub fn with_bug(mut self, bug: super::planted::Bug) -> Self {
@@ -290,7 +292,7 @@ impl OrderedReplica {
         self.health.disk = disk_healthy;
         if self.changes.expire(now.mono, self.options.retry_after * 10) {
             if self.is_voting() {
-                // A compare-and-swap that succeeds late can do no harm, so nothing is left to settle (see
+                // In a voting group, a compare-and-swap that succeeds late is harmless, so forget the attempt (see
                 // `voting::record`).
                 self.changes.moved();
             }
@@ -377,14 +379,15 @@ impl OrderedReplica {
         if configuration.epoch == Epoch::ZERO {
             self.backup.election_timeout_until = now.mono;
         } else {
-            // A primary that has just changed its in-sync set can get its lease back. Give it time for a heartbeat.
+            // A primary that has just changed its in-sync set can regain its lease. Extend the election timeout so that
+            // its next heartbeat can arrive.
             let renewal = now.mono + self.options.heartbeat * 2;
             self.backup.election_timeout_until = self.backup.election_timeout_until.max(renewal);
         }
         if configuration.epoch == self.hard.epoch {
             self.backup.leader = configuration.primary.filter(|p| *p != self.me.node);
         }
-        // The votes were given for the older configuration.
+        // Abandon any election in progress, because its votes were cast under the older configuration.
         self.backup.campaign.election = None;
         if configuration.epoch == self.hard.epoch {
             self.stop_supplying(effects);
@@ -459,7 +462,10 @@ impl OrderedReplica {
     }
 
     pub(super) fn raise_commit(&mut self, now: Now, to: Index, effects: &mut Vec<Effect>) {
-        assert!(to <= self.log.last().index, "the commit index must not exceed the log");
+        assert!(
+            to <= self.log.last().index,
+            "the commit index must not exceed the last log index"
+        );
         if to <= self.commit {
             return;
         }
@@ -513,8 +519,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Removes applied entries from the log that no member of the in-sync set needs. A backup removes only entries that
-    /// match the primary's log of this epoch. The others may belong in a loss certificate.
+    /// Compacts the log by removing applied entries that no member of the in-sync set needs. A backup removes only
+    /// entries that match the primary's log of this epoch. Unmatched entries may be needed for a loss certificate.
     fn compact(&mut self, now: Mono, effects: &mut Vec<Effect>) {
         let retain = self.options.retain_bytes;
         if self.log.bytes() <= retain + retain / 4 {

@@ -1,7 +1,7 @@
 //! Writes to disk that are in flight, and the last durable log entry.
 //!
-//! Writes are numbered. The runner reports the last write up to which all are durable. The persisted index follows from
-//! that: the log up to it is on disk as it is in memory.
+//! Writes are numbered. The runner reports the highest number up to which all writes are durable. That number
+//! determines the persisted index, up to which the log on disk equals the log in memory.
 
 use fulcrum_types::{Index, WriteId};
 use std::collections::VecDeque;
@@ -11,9 +11,10 @@ pub(super) struct Durability {
     last: WriteId,
     done: WriteId,
     persisted: Index,
-    /// Appends and snapshot installations that are not durable yet, each with the last log index after it.
+    /// Appends and snapshot installations that are not durable yet. Each has its write id and the last log index after
+    /// that write.
     pending: VecDeque<(WriteId, Index)>,
-    /// The last write of the hard state. Messages of an epoch wait for it.
+    /// The last write of the hard state. Messages that depend on the epoch wait until this write is durable.
     hard_state: WriteId,
 }
 
@@ -49,7 +50,8 @@ impl Durability {
         }
     }
 
-    /// Records that a snapshot with last index `end` has replaced state and log. With `end` 0, both were deleted.
+    /// Records that a snapshot with last index `end` has replaced state and log. If `end` is 0, state and log were
+    /// deleted.
     pub(super) fn replaced(&mut self, write: WriteId, end: Index) {
         self.persisted = Index::ZERO;
         self.pending.clear();

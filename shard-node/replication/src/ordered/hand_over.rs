@@ -7,12 +7,12 @@
 //! 3. The successor becomes primary by compare-and-swap. The old primary stays in the in-sync set.
 //!
 //! The promises of the other backups need no release, because each backup has only promised not to take over *itself*.
-//! If no new epoch begins within `grace`, the old primary continues. Its next lease counts only acknowledgements of
-//! later heartbeats, because the successor keeps the promises that it gave for those.
+//! If no new epoch begins within `grace`, the old primary resumes leading. Its next lease counts only acknowledgements
+//! of heartbeats sent after it gave up the lease. The successor's promises for these heartbeats are still valid.
 //!
 //! A node that is about to stop hands over the groups that it leads. For its other groups, it sets `leaving` in every
-//! acknowledgement. The primaries then remove it from the in-sync set, so that commits do not wait for it after it has
-//! stopped. It stays in the set if `min_in_sync` needs it.
+//! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped
+//! node. The node stays in the set if `min_in_sync` requires it.
 
 use super::body::Body;
 use super::core::OrderedReplica;
@@ -45,7 +45,8 @@ impl OrderedReplica {
         // Skip silent voters. Unlike silent members in `sync` and `async`, they stay in the configuration.
         let answers = |p: &PeerProgress| !is_voting || now.mono.since(p.heard) <= silent_after;
         let able = |p: &&PeerProgress| members.iter().any(|m| p.is(*m)) && named(p) && answers(p);
-        // Writes would pause until a restarted successor may campaign.
+        // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would
+        // stall meanwhile.
         let may_campaign = |p: &PeerProgress| p.restarted.is_none_or(|at| now.mono.since(at) >= grace);
         let best = primary
             .peers
@@ -68,7 +69,8 @@ impl OrderedReplica {
     pub(super) fn tend_hand_over(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let (last, grace, heartbeat) = (self.log.last(), self.options.grace, self.options.heartbeat);
         let settled = self.commit == last.index && self.disk.persisted() == last.index;
-        // In voting groups, only reports to the metadata store can be in flight.
+        // In voting groups, a compare-and-swap in flight only copies the configuration to the metadata store, so the
+        // hand-over need not wait for it.
         let settled = settled && (self.changes.is_settled() || self.is_voting());
         let Some(primary) = &mut self.primary else { return };
         let Some(hand_over) = &mut primary.hand_over else {

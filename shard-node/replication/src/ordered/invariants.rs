@@ -29,13 +29,14 @@ fn indexes_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that nothing belongs to a newer epoch than the accepted one. A primary must also be listed as such and have
-/// recorded the epoch as led.
+/// Checks that the epochs of the configuration, the log and `led` do not exceed the accepted epoch. A primary must also
+/// be the configured primary and have recorded the epoch as led.
 fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     let (hard, last) = (&core.hard, core.log.last());
     if hard.configuration.epoch > hard.epoch || last.epoch > hard.epoch || hard.led > hard.epoch {
         return Err(format!(
-            "epoch {} is older than that of the configuration ({}), the log ({last}) or the epoch led ({})",
+            "epoch {} is older than the configuration's epoch ({}), the last log entry ({last}) or the last epoch \
+             led by this replica ({})",
             hard.epoch, hard.configuration.epoch, hard.led
         ));
     }
@@ -44,10 +45,10 @@ fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     }
     let c = &hard.configuration;
     if hard.led != hard.epoch || c.epoch != hard.epoch || c.primary != Some(core.me.node) || !core.is_member() {
-        return Err(format!("leads {} but is not its primary in {c:?}", hard.epoch));
+        return Err(format!("leads epoch {} but is not the primary in {c:?}", hard.epoch));
     }
     if last.epoch != hard.epoch {
-        return Err(format!("leads {} but its log ends with {last}", hard.epoch));
+        return Err(format!("leads epoch {} but its log ends with {last}", hard.epoch));
     }
     Ok(())
 }
@@ -80,7 +81,8 @@ fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
         ));
     }
     let in_this_epoch = core.log.epoch_at(core.commit).unwrap_or(Epoch::ZERO) == core.hard.epoch;
-    // In `raft` and `paxos`, a voter that lost its disk or was replaced no longer shows what it once held.
+    // Check only `sync` groups. In `raft` and `paxos`, a committed entry may be missing on a voter that has since lost
+    // its disk or been replaced.
     if core.mode() != Mode::Sync || !in_this_epoch {
         return Ok(());
     }

@@ -1,13 +1,13 @@
 //! The primary's lease, measured on monotonic clocks.
 //!
 //! Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises not to take over for `grace`
-//! after receipt. For each member of the in-sync set, the primary knows the newest heartbeat that the member has
-//! acknowledged with a promise. The lease ends `lease` after the oldest of these heartbeats was sent. In `raft` and
-//! `paxos`, the newest heartbeat that a majority has acknowledged counts instead. Because
-//! `grace > lease x (1 + drift)`, the lease ends before any promise does.
+//! after receiving it. For each member of the in-sync set, the primary knows the newest heartbeat that the member has
+//! acknowledged with a promise. The lease starts when the oldest of these heartbeats was sent, and lasts for `lease`.
+//! In `raft` and `paxos`, it starts at the newest heartbeat that a majority has acknowledged. Because `grace > lease x
+//! (1 + drift)`, the lease ends before any promise does.
 //!
-//! - Every member that could be promoted counts. While a configuration change is unsettled, these are the members of
-//!   the old and the proposed set (rule 2).
+//! - The lease needs a promise from every member that could be promoted. While a configuration change is unsettled,
+//!   these are the members of the old and the proposed set (rule 2).
 //! - A primary without a lease releases the promises with its heartbeats. From then on, only promises for later
 //!   heartbeats count, so a released promise never extends a lease.
 //! - A primary that is alone in the in-sync set needs no acknowledgements. Only its own compare-and-swap can promote
@@ -46,7 +46,8 @@ impl OrderedReplica {
         if ready { self.lease_until(now) } else { None }
     }
 
-    /// The newest confirming round that every counted member has answered.
+    /// The newest confirming round that the quorum has answered: every member in `sync` and `async`, a majority in
+    /// `raft` and `paxos`.
     pub(super) fn confirmed_round(&self) -> u64 {
         let Some(primary) = &self.primary else { return 0 };
         self.reached(primary.round, 0, |peer| peer.round)

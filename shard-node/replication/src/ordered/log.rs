@@ -1,8 +1,8 @@
 //! The retained log in memory, and the table of epoch starts.
 //!
-//! The log starts after `compacted`. Only the state contains earlier entries. The table `starts` covers the whole
-//! history, including compacted entries. With it, a replica can compare any position with another replica's history and
-//! check a session's position (rule 8).
+//! The log starts after `compacted`. Earlier entries exist only as applied state. The table `starts` covers the whole
+//! history, including compacted entries. A replica uses the table to compare any position with another replica's
+//! history and to check a session's position (rule 8).
 //!
 //! If two logs agree on a position, they agree on everything before it. An epoch belongs to one incarnation of one
 //! primary (rule 3), and that primary assigns each index once.
@@ -20,7 +20,7 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Restores the log. `starts` is used up to `compacted`; the entries themselves show the later epochs.
+    /// Restores the log. Takes the epoch starts up to `compacted` from `starts`, and derives later ones from `entries`.
     pub(super) fn new(
         compacted: LogPosition,
         compacted_time: ReplicatedTime,
@@ -89,8 +89,8 @@ impl Log {
         self.epoch_at(position.index) == Some(position.epoch)
     }
 
-    /// The last position at or below `index` with an epoch of at most `epoch`. This is the last point at which another
-    /// history can still agree with this log.
+    /// The last position at or below `index` with an epoch of at most `epoch`. A log that has `epoch` at `index` cannot
+    /// match this log beyond that position.
     pub(super) fn last_within(&self, index: Index, epoch: Epoch) -> LogPosition {
         let index = index.min(self.last().index);
         let reach = match self.starts.iter().find(|(e, _)| *e > epoch) {
@@ -156,7 +156,7 @@ impl Log {
         self.starts.retain(|(_, first)| *first < from);
     }
 
-    /// The last entry to compact so that about `bytes` remain. At most `limit`.
+    /// The last entry to compact so that about `bytes` of log remain. Its index is at most `limit`.
     pub(super) fn compaction_point(&self, bytes: usize, limit: Index) -> Option<LogPosition> {
         let mut left = self.bytes;
         let mut point = None;

@@ -1,8 +1,8 @@
 //! Replication of an ordered log, for the modes `sync`, `async`, `raft` and `paxos`.
 //!
-//! `sync` and `async` use primary/backup replication after PacificA, with Kafka's in-sync set. The following text
-//! describes them. `raft` and `paxos` share most of the code, but elect the primary and commit entries by votes. The
-//! module `voting` describes the differences.
+//! `sync` and `async` use primary/backup replication based on PacificA, with Kafka's in-sync set. The following text
+//! describes these two modes. `raft` and `paxos` share most of the code, but elect the primary and commit entries by
+//! votes. The module `voting` describes the differences.
 //!
 //! # Guarantees
 //! - `sync`: an acknowledged write is durable on every member of the in-sync set. It survives as long as one of them
@@ -22,7 +22,7 @@
 //!    members have it on disk. In `async`, the primary's disk is enough.
 //! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Commits wait for
 //!    the backup until that change has succeeded (rule 2). The backup catches up as a learner, from the log or a
-//!    snapshot. The primary adds it again once it holds all committed entries.
+//!    snapshot. Once the learner holds all committed entries, the primary adds it to the set again.
 //! 3. *The primary is silent.* Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises
 //!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
 //!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
@@ -37,8 +37,8 @@
 //! # Rules
 //! Comments and golden scripts (`rule_N_*`) refer to these rules by number.
 //!
-//! - Rule 1: a restarted backup has forgotten its promises. It waits one `grace` before it campaigns. A replica that a
-//!   late compare-and-swap makes primary also waits until its promises have ended.
+//! - Rule 1: a restarted backup has forgotten its promises. It waits one `grace` before it campaigns. If a late
+//!   compare-and-swap makes a replica primary, that replica also waits until its promises have ended.
 //! - Rule 2: while a configuration change is unsettled, lease, commit and confirming rounds count the members of the
 //!   old and the proposed in-sync set. Only a newer version settles an unknown outcome.
 //! - Rule 3: a new primary serves reads and acknowledges writes only after all inherited entries and a no-op of its
@@ -84,8 +84,8 @@
 //! - Tests: `invariants` runs after every step, `planted` contains deliberate bugs.
 //!
 //! # Limitations
-//! - Without the metadata store, a group in `sync` or `async` cannot change its configuration, and may have to wait for
-//!   the store.
+//! - A group in `sync` or `async` cannot change its configuration while the metadata store is unavailable. A group that
+//!   needs a change waits until the store is back.
 //! - A member that makes no progress but is not silent delays `sync` commits for `lag_after`. A slow member delays them
 //!   for `slow.remove_after`. Each new primary measures this again.
 //! - A primary that reaches the metadata store but not its peers keeps the group if no other member takes over in time.

@@ -16,9 +16,9 @@
 //! - Mode rule 1: the primary proposes a change only while all replicas are in sync and hold all committed entries.
 //! - Mode rule 2: while the outcome of the compare-and-swap is unknown, commits wait for all members.
 //! - Mode rule 3: a replica that has missed a change gets the new configuration before it processes other messages.
-//! - Mode rule 4: after a change to `async`, entries that were ordered in `sync` and steps of transactions must not be
-//!   lost. Commits wait until all members hold them, and a learner needs them to join.
-//! - Mode rule 5: a request with a lower number than the last change has no effect.
+//! - Mode rule 4: after a change to `async`, transaction steps and the entries that were appended in `sync` must not be
+//!   lost. Commits wait until all members hold these entries, and a learner must hold them before it joins.
+//! - Mode rule 5: a mode change request has no effect if its number is lower than that of the last change.
 
 use super::body::Body;
 use super::core::OrderedReplica;
@@ -38,7 +38,7 @@ impl OrderedReplica {
         ModeChange::number_of(self.hard.configuration.mode_change)
     }
 
-    /// The requested change, unless the group has carried it out or cannot do so (mode rule 5).
+    /// The requested mode change. None if the group has already carried it out or cannot carry it out (mode rule 5).
     pub(super) fn pending_mode_change(&self) -> Option<ModeChange> {
         let change = self.options.mode_change?;
         (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
@@ -67,7 +67,7 @@ impl OrderedReplica {
         self.compare_and_swap(now, next, effects);
     }
 
-    /// Whether all replicas are in the in-sync set, answer, and lack only a few entries.
+    /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
     fn are_all_replicas_close(&self, now: Mono) -> bool {
         let Some(primary) = self.primary.as_ref().filter(|p| p.ready) else {
             return false;

@@ -9,8 +9,8 @@ use crate::contract::{Effect, SlowLimits};
 use fulcrum_types::{Index, Mono, Now};
 use std::time::Duration;
 
-/// How many times these durations can double: how long a slow replica stays out of the in-sync set, and how long a slow
-/// primary waits after a failed hand-over.
+/// Maximum number of doublings for two backoffs: the time that a slow replica stays out of the in-sync set, and the
+/// time that a slow primary waits after a failed hand-over.
 const MAX_DOUBLINGS: u32 = 4;
 
 /// Measurements that are further apart than this are not averaged. In a quiet group, one slow write would otherwise
@@ -26,9 +26,9 @@ pub(super) struct Pace {
     average: Option<(Duration, Mono)>,
     /// Since when the replica has delayed commits without interruption.
     slow_since: Option<Mono>,
-    /// The replica does not return to the in-sync set before this.
+    /// Earliest time at which the replica may rejoin the in-sync set.
     held_until: Option<Mono>,
-    /// How many times in a row the replica became slow again soon after its return.
+    /// How many times in a row the replica became slow again soon after it was allowed to rejoin the in-sync set.
     relapses: u32,
 }
 
@@ -106,12 +106,12 @@ impl OrderedReplica {
         for peer in primary.peers.values_mut() {
             match backups_count {
                 true => peer.pace.judge(now.mono, usual, &limits),
-                // The peer may have been slow before the group changed to `async`.
+                // In `async`, backups do not delay commits. Clear any slow state from before the change to `async`.
                 false => (peer.pace.slow_since, peer.pace.held_until) = (None, None),
             }
         }
-        // Each hand-over stops writes until the successor leads. If the successor cannot take over, writes stop for
-        // more than one `grace`.
+        // Back off between hand-overs, because each one stops writes until the successor leads. If the successor cannot
+        // take over, writes stop for more than one `grace`.
         let hand_over_after = limits.remove_after * (1 << primary.slow_hand_overs.min(MAX_DOUBLINGS));
         if !primary.pace.is_slow_for(now.mono, hand_over_after) || primary.hand_over.is_some() {
             return;
@@ -130,7 +130,7 @@ impl OrderedReplica {
     }
 
     /// Time that the fastest quorum needs to persist an entry. A quorum is more than half of the members, and at least
-    /// `min_in_sync`. If too few members were measured, returns the maximum, so that no replica counts as slow.
+    /// `min_in_sync`. If too few members were measured, returns `Duration::MAX`, so that no replica counts as slow.
     fn usual_pace(&self, now: Mono) -> Duration {
         let Some(primary) = &self.primary else {
             return Duration::MAX;

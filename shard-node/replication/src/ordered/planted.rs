@@ -47,7 +47,7 @@ bugs! {
     SkipLeaseRecheck,
     /// A replica outside the in-sync set campaigns.
     PromoteFromOutside,
-    /// Commits no longer wait for a backup as soon as its removal is proposed.
+    /// Commits stop waiting for a backup as soon as its removal is proposed.
     CommitBeforeEviction,
     /// A restarted primary continues in the epoch that its earlier incarnation led.
     ReuseEpoch,
@@ -103,7 +103,7 @@ bugs! {
     CommitInherited,
     /// `raft`: a voter votes twice in an epoch.
     VoteTwice,
-    /// `raft`: a voter votes for a candidate whose log is behind its own.
+    /// `raft`: a voter votes for a candidate whose log is behind the voter's log.
     VoteForBehind,
     /// `raft`: a voter votes although it has promised the primary not to.
     VoteDuringLease,

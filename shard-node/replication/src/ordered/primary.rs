@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 /// Which proposals the primary accepts now.
 struct Admission {
     room: usize,
-    /// Error when `room` is used up.
+    /// The error to return when `room` is 0.
     full: ProposalError,
-    /// Error for all proposals except those that resolve in-doubt transactions.
+    /// Set if the in-sync set is smaller than `min_in_sync`. This error rejects all proposals except those that resolve
+    /// in-doubt transactions.
     short: Option<ProposalError>,
 }
 
@@ -41,17 +42,20 @@ pub(super) struct Primary {
     pub(super) ready: bool,
     /// Highest index up to which all proposals are answered, including those answered UNKNOWN.
     pub(super) acknowledged: Index,
-    /// Later proposals that resolve in-doubt transactions. They wait only until they are committed (rule 6).
+    /// Indexes after `acknowledged` of proposals that resolve in-doubt transactions. The primary answers them as soon
+    /// as they are committed (rule 6).
     pub(super) ends_doubt: VecDeque<Index>,
-    /// The last proposal that was answered before earlier ones.
+    /// Index of the last proposal that was answered out of order, by `AcknowledgeAlone`.
     pub(super) answered_alone: Index,
-    /// Since when answers to committed proposals have waited for `min_in_sync`, or in `async` for the lease.
+    /// When the primary began to withhold responses to committed proposals, because it lacks `min_in_sync` members or,
+    /// in `async`, a lease.
     pub(super) withheld: Option<Mono>,
     pub(super) next_heartbeat: Mono,
     /// Last time that the lease was valid. A new primary starts with a time in the future, because it may have to
     /// remove silent members before it can get a lease.
     leased: Mono,
-    /// The promises for heartbeats up to this reading of this node's clock are released. They never count again.
+    /// The primary has released the promises for all heartbeats sent up to this time on its own clock. These promises
+    /// never count towards a lease again.
     pub(super) released: Option<Mono>,
     /// Whether the newest heartbeats asked for promises.
     asking: bool,
@@ -62,8 +66,8 @@ pub(super) struct Primary {
     pub(super) hand_over: Option<HandOver>,
     /// How fast the primary's own disk is.
     pub(super) pace: Pace,
-    /// Number of hand-overs that this primary began because its disk is slow. Every finished attempt failed, or else
-    /// this replica would no longer be the primary.
+    /// Number of hand-overs that this primary began because its disk is slow. This replica is still the primary, so
+    /// each of them has failed or is still in progress.
     pub(super) slow_hand_overs: u32,
     pub(super) last_transfer: u64,
     /// In `raft` and `paxos`: index of the no-op that follows the last change of the voters. The next change waits until
@@ -85,7 +89,8 @@ impl Primary {
         self.peers.values_mut().for_each(|p| p.heartbeat_ack = None);
     }
 
-    /// Asks for promises again. Continues for at least `retry_after`, even if not all members answer.
+    /// Resumes asking for promises in heartbeats. The primary keeps asking for at least `retry_after`, even if not all
+    /// members answer.
     pub(super) fn ask_again(&mut self, now: Mono) {
         self.leased = self.leased.max(now);
         self.asking = true;
@@ -210,7 +215,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Orders a no-op if the group's replicated time has reached `due` and no other entry will advance the state
+    /// Appends a no-op if the group's replicated time has reached `due` and no other entry will advance the state
     /// machine's time.
     ///
     /// This needs a lease even in `sync`, because a primary without one may have been deposed. No client waits for the
@@ -227,7 +232,7 @@ impl OrderedReplica {
         }
     }
 
-    /// How many proposals the primary accepts now, and the error for the others (rule 6).
+    /// How many proposals the primary accepts now, and the error with which it rejects the rest (rule 6).
     fn admission(&self, now: Now) -> Admission {
         let none = |reason| Admission {
             room: 0,
@@ -280,8 +285,8 @@ impl OrderedReplica {
         self.tend_reads(now, effects);
     }
 
-    /// Highest index that can be committed. In `async`, it is durable on the primary. In the other modes, it is durable on
-    /// the replicas that [`reached`](Self::reached) counts.
+    /// Highest index that can be committed. In `async`, an entry must be durable on the primary. In the other modes, it
+    /// must be durable on the replicas that [`reached`](Self::reached) counts.
     fn committable(&self, now: Mono) -> Index {
         let own = if planted!(self, CommitBeforePersist) {
             self.log.last().index
@@ -299,9 +304,9 @@ impl OrderedReplica {
             if ignored { own } else { peer.persisted }
         });
         if self.is_voting() {
-            // A majority can hold an entry of an earlier epoch and still lose it (Raft, section 5.4.2). Such entries are
-            // committed only together with an entry of this epoch. The primary's own disk must hold them as well,
-            // because it answers reads and names itself in receipts.
+            // An entry of an earlier epoch can be lost even if a majority holds it (Raft, section 5.4.2). Such entries
+            // are committed only together with an entry of this epoch. The primary's own disk must also hold the
+            // entries, because the primary serves reads and lists itself in receipts.
             let reach = reach.min(own);
             let covers_noop = reach >= primary.noop || planted!(self, CommitInherited);
             return if covers_noop { reach } else { self.commit };
@@ -326,8 +331,8 @@ impl OrderedReplica {
         }
         let others = primary.peers.values().filter(|p| p.persisted >= commit).map(|p| p.node);
         let by: Vec<NodeId> = std::iter::once(own).chain(others).collect();
-        // A restarted member counts again only after it has acknowledged its entries, because the answer names the
-        // replicas that have them on disk.
+        // A restarted member counts towards `min_in_sync` again only after it has acknowledged its entries. The
+        // response lists the replicas that have the entries on disk.
         let enough = (listed && (is_async || by.len() >= need)) || ignored;
         if enough && leased {
             effects.push(Effect::Acknowledge {
@@ -377,7 +382,7 @@ impl OrderedReplica {
             primary.ask_again(now.mono);
         }
         if !healthy {
-            // An unhealthy primary sends no heartbeats, so the silence of its peers does not count.
+            // An unhealthy primary sends no heartbeats, so it must not treat its peers as silent.
             primary.peers.values_mut().for_each(|p| p.excuse(now.mono));
         }
         if now.mono >= primary.next_heartbeat {
@@ -391,14 +396,15 @@ impl OrderedReplica {
         self.advance(now, effects);
     }
 
-    /// Whether heartbeats ask for promises. They do while the primary has a lease or can get one.
+    /// Whether heartbeats ask backups to promise not to take over. Heartbeats ask while the primary has a lease or can
+    /// get one.
     ///
-    /// A primary without a lease serves nothing, so members that can reach each other must be free to take over. The
-    /// primary first has `retry_after` to remove a silent member. It asks for promises again once every counted member
-    /// answers.
+    /// A primary without a lease serves nothing, so members that can reach each other must be free to take over. Before
+    /// it releases the promises, the primary has `retry_after` to remove a silent member. It asks for promises again
+    /// once every member that the lease needs answers.
     ///
-    /// A member with a slow disk answers late. Another primary would have to wait for it as well. This primary
-    /// therefore keeps the promises until it has had time to find and remove a slow member.
+    /// A member with a slow disk answers late. A failover would not help, because the next primary would also wait for
+    /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.
     pub(super) fn asks_for_promises(&self, now: Mono) -> bool {
         let Some(primary) = &self.primary else { return false };
         let may_return = now <= primary.leased + self.options.retry_after || planted!(self, HoldWithoutLease);

@@ -105,7 +105,7 @@ impl PeerProgress {
         self.node == member.node && self.data == Some(member.data)
     }
 
-    /// The peer with its present data. None before its first acknowledgement.
+    /// The peer's node id and current data id. None before its first acknowledgement.
     pub(super) fn member(&self) -> Option<Member> {
         let data = self.data?;
         Some(Member { node: self.node, data })
@@ -122,14 +122,14 @@ impl PeerProgress {
             && matches!(self.flow, Flow::Stream)
     }
 
-    /// Whether the peer has answered a heartbeat that was sent at most `silent_after` ago. Receiving a message from the
-    /// peer does not prove that, because a node that receives nothing can still send.
+    /// Whether the peer has acknowledged a heartbeat that was sent at most `silent_after` ago. Other messages from the
+    /// peer do not prove reachability, because a node that receives nothing can still send.
     pub(super) fn is_reachable(&self, now: Mono, options: &Options) -> bool {
         self.boot.is_some() && now.since(self.newest_heartbeat_ack) <= options.silent_after
     }
 
-    /// Whether commits wait for this learner to catch up. They do so for at most two heartbeats, and not again for
-    /// `lag_after`.
+    /// Whether commits wait for this learner to catch up. Commits wait for at most two heartbeat intervals, and at most
+    /// once per `lag_after`.
     pub(super) fn is_awaited(&self, now: Mono, options: &Options) -> bool {
         self.awaited
             .is_some_and(|since| now.since(since) < options.heartbeat * 2)
@@ -151,8 +151,8 @@ impl PeerProgress {
         self.leaving = false;
     }
 
-    /// Compaction should keep the log entries after this index for the peer. During a snapshot transfer, these are the
-    /// entries after the snapshot. Afterwards, they are the entries that the peer still lacks.
+    /// The index after which compaction should keep log entries for this peer. During a snapshot transfer, the peer
+    /// needs the entries after the snapshot. After the transfer, it needs the entries that it has not persisted.
     pub(super) fn kept_from(&self, compacted: Index) -> Option<Index> {
         match &self.flow {
             Flow::Snapshot(outgoing) => Some(outgoing.holds_from),
@@ -162,7 +162,7 @@ impl PeerProgress {
         }
     }
 
-    /// Restarts the measurement of the peer's silence and lack of progress.
+    /// Resets the timers for the peer's silence and lack of progress.
     pub(super) fn excuse(&mut self, now: Mono) {
         self.heard = now;
         self.moved = now;
@@ -189,7 +189,7 @@ impl PeerProgress {
         self.in_flight_bytes
     }
 
-    /// Looks for the last common entry again, before `next`.
+    /// Restarts the search for the last common entry, starting at the entry before `next`.
     pub(super) fn probe(&mut self, next: Index) {
         self.next = next.max(self.persisted.next());
         self.flow = Flow::Probe { asked: None };

@@ -1,9 +1,9 @@
 //! Decides whether this replica may serve a read, at which index, and which staleness it can prove.
 //!
 //! The primary serves linearizable and bounded reads while it has a lease. The runner checks the lease again after it
-//! has evaluated the read. Without a lease, the primary needs a confirming round: every counted member answers a
-//! message that was sent after the read arrived. None of them had taken over by then, so no other primary had
-//! acknowledged anything newer.
+//! has evaluated the read. Without a lease, the primary needs a confirming round: a quorum answers a message that was
+//! sent after the read arrived. The answers prove that no other replica had taken over by then, so no other primary had
+//! acknowledged a newer write.
 //!
 //! One round is in flight at a time. Reads that arrive meanwhile share the next one.
 
@@ -208,8 +208,7 @@ impl OrderedReplica {
         if seen.index <= self.commit && self.log.holds(seen) {
             return Ok(());
         }
-        // The committed log has an entry of a later epoch at or before that index. The entry that the session has seen
-        // is therefore lost.
+        // The session's entry is lost if the committed log has an entry of a later epoch at or before `seen.index`.
         let replaced = self
             .log
             .end_of(seen.epoch)

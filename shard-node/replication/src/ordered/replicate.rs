@@ -25,8 +25,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Sends a heartbeat to every peer. If the last common entry of a peer is unknown, repeats the probe for it
-    /// instead.
+    /// Sends a heartbeat to every peer. If the last common entry with a peer is unknown, repeats the probe for that
+    /// entry instead.
     pub(super) fn send_heartbeats(&mut self, now: Now, effects: &mut Vec<Effect>) {
         if self.may_send_heartbeats(now.mono) {
             self.each_peer(now, effects, |sender, peer, effects| {
@@ -74,8 +74,8 @@ impl OrderedReplica {
     }
 
     /// Returns the state of the peer that sent this acknowledgement. None if the sender is not a peer, or if the
-    /// message is from an earlier incarnation (rule 4). Within an epoch, a later incarnation acknowledges later
-    /// heartbeats.
+    /// message is from an earlier incarnation (rule 4). `heartbeat_ack` orders the incarnations: within an epoch, a
+    /// later incarnation acknowledges later heartbeats.
     fn hear(
         &mut self,
         now: Now,
@@ -211,7 +211,7 @@ impl OrderedReplica {
     }
 }
 
-/// Everything that is needed to send messages while the peers are borrowed.
+/// The context for sending messages while the peers are mutably borrowed.
 struct Sender<'a> {
     core: &'a OrderedReplica,
     envelope: super::core::Envelope,
@@ -270,7 +270,7 @@ impl Sender<'_> {
         }
         peer.flow = Flow::Probe { asked: Some(self.now) };
         if peer.next <= log.compacted().index {
-            // The peer needs a snapshot. This heartbeat still asks for its promise.
+            // The peer needs a snapshot. Send a plain heartbeat, so that the peer still renews its promise.
             self.append(peer, Index::ZERO, Vec::new(), effects);
             return;
         }

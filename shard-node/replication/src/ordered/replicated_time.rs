@@ -1,18 +1,18 @@
 //! Replicated time: the time that a group's log entries carry (rule 11).
 //!
-//! A single wall clock must not set this time, because it can jump by hours. The primary advances the time by its
-//! monotonic clock. Each heartbeat carries the current reading, and the backups continue from it by their own monotonic
+//! A single wall clock must not set this time, because a wall clock can jump by hours. The primary advances the time by
+//! its monotonic clock. Each heartbeat carries the current time, and the backups advance it by their own monotonic
 //! clocks. A failover therefore needs no wall clock.
 //!
-//! Wall clocks only correct the time. The *agreed time* is the latest time that the wall clocks of a majority of the
-//! replicas have reached. It takes this node's clock and those received within the last four `grace` periods into
-//! account.
+//! Wall clocks only correct replicated time. The *agreed time* is the latest time that the wall clocks of a majority of
+//! the replicas have reached. It is computed from this node's clock and the clock readings received within the last
+//! four `grace` periods.
 //!
-//! - *Start.* A primary that has received no reading in this incarnation starts at the agreed time, but not below the
-//!   last time in its log. Until the time is set, the primary orders no commands, because their time to live would end
-//!   too early. If it receives no readings from a majority within four `grace` periods, it uses the lowest known wall
-//!   clock. A time that is too low is corrected as soon as a majority has sent readings. A time that is too high is
-//!   corrected only slowly.
+//! - *Start.* If this incarnation has received no replicated time from an earlier primary, it starts at the agreed
+//!   time, but not below the last time in its log. Until the time is set, the primary accepts no commands, because
+//!   their time to live would end too early. If it lacks wall clock readings from a majority after four `grace`
+//!   periods, it uses the lowest known wall clock. A time that is too low is corrected as soon as a majority has sent
+//!   readings. A time that is too high is corrected only slowly.
 //! - *Correction.* If replicated time is behind, it jumps forward to the agreed time. In a group of one replica, no
 //!   other clock confirms the agreed time, so the time only runs 5 % faster ([`SLEW`]). If the time is ahead, it runs 5
 //!   % slower, which exceeds the drift of any clock. It never goes back.
@@ -64,7 +64,7 @@ impl GroupTime {
 }
 
 impl OrderedReplica {
-    /// Starts the group's time on a new primary, or keeps it close to the agreed time.
+    /// Initializes the group's time on a new primary, or keeps it close to the agreed time.
     pub(super) fn tend_time(&mut self, now: Now) {
         let agreed = self.agreed_wall(now);
         if self.time.is_anchored() {

@@ -1,24 +1,26 @@
 //! Detects that a disk has reverted to an older copy of itself. Causes are restored volume snapshots, reverted virtual
 //! machines and lost synced writes.
 //!
-//! Such a replica holds less than it once acknowledged, but its disk does not show that. Three other sources reveal the
-//! loss:
+//! Such a replica holds fewer entries than it once acknowledged, but cannot tell this from its disk. Three other
+//! sources reveal the loss:
 //!
-//! - A primary remembers what each backup has acknowledged in its epoch, and repeats it with every heartbeat.
+//! - A primary remembers the highest index that each backup has acknowledged in its epoch, and sends that index in
+//!   every heartbeat.
 //! - In `sync`, every member of the in-sync set holds all committed entries. In `async`, the primary of an epoch holds
 //!   all entries that it has committed. If such a replica lacks a committed entry, its disk has reverted.
 //! - The runner compares the disk version on the disk with the one in the metadata store
 //!   ([`crate::Restored::reverted`]).
 //!
 //! The replica then takes a new data id. No configuration lists that id, so the replica returns as a learner. Before a
-//! restarted replica campaigns, it asks the other members what they hold. It never campaigns while one of them holds
-//! more.
+//! restarted replica campaigns, it asks the other members for the extent of their logs. It never campaigns while one of
+//! them has a longer log.
 //!
 //! If the disks of all members have reverted, the replica with the most advanced log starts the group, even if it was
-//! not a member. It does so as in a forced start, and opens a loss certificate. If a replica has not answered, it may
-//! hold more, and the group waits for an operator.
+//! not a member. It follows the forced start procedure and opens a loss certificate. If any replica has not answered,
+//! the group waits for an operator, because that replica may have a longer log.
 //!
-//! Not detected: a copy that was made after the last increment of the disk version, if no other member answers.
+//! Limitation: a reversion goes undetected if the copy was made after the last increment of the disk version and no
+//! other member answers.
 
 use super::body::{HeartbeatClocks, LogExtent};
 use super::campaign::advanced;
@@ -44,7 +46,7 @@ impl OrderedReplica {
         header.version == c.version && c.epoch == self.hard.epoch && self.is_member()
     }
 
-    /// Whether the primary's message shows that this replica once held more than its log does now.
+    /// Whether the primary's message proves that this replica's log has lost entries that the replica acknowledged.
     pub(super) fn lacks_acknowledged(
         &self,
         header: Header,
@@ -81,7 +83,8 @@ impl OrderedReplica {
         let lacks = match self.mode() {
             Mode::Async => led && lacks_reported,
             Mode::Sync => lacks_reported || (listed && !self.log.holds(theirs.committed)),
-            // A voter can lack committed entries, so this proves nothing. `may_have_reverted` protects elections.
+            // A voter can lack committed entries even with an intact disk, so the comparison proves nothing.
+            // `may_have_reverted` protects elections instead.
             Mode::Raft | Mode::Paxos => false,
         };
         if self.primary.is_none() && lacks && self.is_member_by(header) {
@@ -89,8 +92,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Takes a new data id, because this replica holds less than it once acknowledged. It becomes a learner and no
-    /// longer reports losses of epochs that it led.
+    /// Takes a new data id, because this replica has lost entries that it acknowledged. The replica becomes a learner
+    /// and no longer reports losses of epochs that it led.
     pub(super) fn give_up_data_id(&mut self, effects: &mut Vec<Effect>) {
         if planted!(self, TrustOldCopy) {
             return;
@@ -117,16 +120,16 @@ impl OrderedReplica {
         !self.can_elect(members.filter(|member| !self.has_reverted(**member)).count())
     }
 
-    /// Whether the group starts without an operator, although the disks of all members have reverted. After a restart,
-    /// the replicas need up to four `grace` to report their logs.
+    /// Whether the group may still start without an operator, although the disks of all members have reverted. After a
+    /// restart, the replicas need up to four `grace` periods to report their logs.
     pub(super) fn awaits_start_after_reversion(&self, now: Mono) -> bool {
         let reports_pending = now.since(self.started.mono) <= self.options.grace * 4;
         self.starter_after_reversion().is_some() || (self.has_too_many_reverted() && reports_pending)
     }
 
     /// The replica that starts the group without an operator after the disks of all members have reverted. It has the
-    /// most advanced log of all replicas. None if a replica has not answered, because it may hold more. Also none if a
-    /// replica knows a newer configuration, because that may list members with intact disks.
+    /// most advanced log of all replicas. None if a replica has not answered, because that replica may have a longer
+    /// log. Also none if a replica knows a newer configuration, which may list members with intact disks.
     pub(super) fn starter_after_reversion(&self) -> Option<NodeId> {
         let c = &self.hard.configuration;
         if c.in_sync.is_empty() || !self.has_too_many_reverted() {

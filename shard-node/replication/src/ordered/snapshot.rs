@@ -1,11 +1,12 @@
 //! Snapshot transfers to peers that need entries which the log no longer contains.
 //!
-//! The primary's runner takes a snapshot at the applied index and passes it chunk by chunk. At most [`WINDOW`] chunks
-//! are in flight. The primary repeats them if the peer does not confirm them. The peer stores the chunks separately and
-//! installs the snapshot atomically with the last one. A transfer ends when the epoch ends or the peer restarts.
+//! The primary's runner takes a snapshot at the applied index and passes it to the core chunk by chunk. At most
+//! [`WINDOW`] chunks are in flight. The primary resends chunks that the peer does not confirm. The peer stages the
+//! chunks separately from its state, and installs the snapshot atomically when the last chunk arrives. A transfer ends
+//! when the epoch ends or the peer restarts.
 //!
 //! The primary keeps the log entries after the snapshot until the peer is in the in-sync set, so that the peer can
-//! continue from the log. `needed_by_peers` limits how many.
+//! continue from the log. `needed_by_peers` limits the size of these entries.
 //!
 //! In `paxos`, a voter can also send a snapshot to the winner of an election (`voting::fetch`).
 
@@ -40,7 +41,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Asks the runner for a snapshot of the state, which has applied the entries through `applied`.
+    /// Asks the runner for a snapshot of the state machine, which has applied all entries through `applied`.
     pub(super) fn begin(
         now: Mono,
         to: NodeId,
@@ -142,7 +143,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Sends a chunk that the runner has passed.
+    /// Sends the peer a snapshot chunk that the runner has supplied.
     pub(super) fn on_snapshot_part(
         &mut self,
         now: Now,
@@ -221,7 +222,7 @@ impl OrderedReplica {
             return;
         }
         let source = (from, header.boot);
-        // Transfers of an epoch have ascending ids. A delayed chunk of an earlier transfer must not restart it.
+        // Transfers of an epoch have ascending ids. A delayed chunk 0 must not restart an earlier transfer.
         if chunk.number == 0 && self.backup.incoming.as_ref().is_none_or(|i| i.transfer < transfer) {
             self.backup.incoming = Some(Incoming {
                 transfer,

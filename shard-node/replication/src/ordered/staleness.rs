@@ -5,8 +5,9 @@
 //!    commit index `i`.
 //! 3. Once the backup has applied `i`, its state contains every write that was acknowledged before `t0`.
 //!
-//! This requires that the backup's state belongs to the primary's history. In `async`, that is known only of matched
-//! entries. A proof is valid only in its epoch (rule 9) and for the incarnation that sent `t0` (rule 4).
+//! The proof requires that the backup's state belongs to the primary's history. In `async`, the backup knows this only
+//! for entries that it has matched with the primary's log. A proof is valid only in its epoch (rule 9) and for the
+//! incarnation that sent `t0` (rule 4).
 
 use super::body::HeartbeatClocks;
 use super::core::OrderedReplica;
@@ -49,12 +50,12 @@ impl Staleness {
         }
     }
 
-    /// The proof for the current state.
+    /// The time before which the applied state provably contains every acknowledged write, if known.
     pub(super) fn now(&self) -> Option<Mono> {
         self.applied
     }
 
-    /// The oldest waiting proof that is at least this fresh, with the index that it waits for.
+    /// The oldest pending proof whose clock reading is `fresh` or later, with the index that must be applied first.
     pub(super) fn at_least(&self, fresh: Mono) -> Option<(Mono, Index)> {
         self.pending.iter().copied().find(|(t0, _)| *t0 >= fresh)
     }

@@ -14,7 +14,7 @@ impl OrderedReplica {
         }
     }
 
-    /// What the wall clocks of the peers show now. Only recent readings count, because clocks get corrected and
+    /// Estimates the current wall clock time of each peer. Only recent readings count, because clocks get corrected and
     /// messages can be late.
     fn peer_walls(&self, now: Mono) -> impl Iterator<Item = Duration> {
         let lately = self.options.grace * 4;
@@ -32,16 +32,16 @@ impl OrderedReplica {
         clocks.get(replicas / 2).copied()
     }
 
-    /// The lowest known wall clock. For this node, also counts what its clock would show if it had not been set since
-    /// the start.
+    /// The lowest known wall clock. For this node, also considers its wall clock at startup plus the monotonic time
+    /// since then.
     pub(super) fn lowest_wall(&self, now: Now) -> Duration {
         let undisturbed = Duration::from_millis(self.started.wall_ms) + now.mono.since(self.started.mono);
         let own = Duration::from_millis(now.wall_ms).min(undisturbed);
         self.peer_walls(now.mono).fold(own, Duration::min)
     }
 
-    /// Whether this node's wall clock seems wrong. It then differs by more than `wall_skew_max` from at least two
-    /// peers, and from most peers with a recent reading.
+    /// Whether this node's wall clock seems wrong: it differs by more than `wall_skew_max` from at least two peers, and
+    /// from most peers with a recent reading.
     ///
     /// A replica with a suspect clock lets others campaign first, but it takes over if no other replica can. Peers that
     /// have lost their data still send their clocks.

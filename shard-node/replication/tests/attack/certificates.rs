@@ -1,5 +1,5 @@
-//! Losses in `async` groups. Every loss must be recorded, and a state that lacks entries must not prove a staleness
-//! bound.
+//! Tests for lost entries in `async` groups. Every loss must be recorded, and a replica that lacks entries must not
+//! prove a staleness bound.
 
 use crate::rig::{ME, Rig, SECOND, append, at, changes, configuration, entries, hard, heartbeat, new_group};
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
@@ -94,8 +94,8 @@ fn a_state_of_a_lost_history_proves_no_staleness_bound() {
         returned_boot: BootId(100),
         ..HeartbeatClocks::default()
     };
-    // The primary's log does not reach back far enough to compare. It sends a plain heartbeat while a snapshot is in
-    // flight.
+    // The primary has compacted the entries needed to compare the logs. It sends a plain heartbeat while a snapshot is
+    // in flight.
     rig.hear(2, 2, 3, append(at(0, 0), Vec::new(), 18, returned));
     let wanted = ReadWanted::Bounded(SECOND);
     let effects = rig.give(Input::Read { id: ReadId(1), wanted });

@@ -1,4 +1,4 @@
-//! Forced starts, and the reports of other replicas that they depend on.
+//! Forced starts, and the log extents reported by other replicas, on which a forced start depends.
 
 use crate::rig::{Rig, at, changes, configuration, entries, hard};
 use fulcrum_replication::ordered::{Body, LogExtent};
@@ -26,7 +26,7 @@ fn the_report_of_a_silent_replica_expires() {
     );
 }
 
-/// A learner that knows version 5, in which n3 is the only member. Its log is as long as any other.
+/// A learner that knows configuration version 5, in which n3 is the only member. No other replica has a longer log.
 fn learner_without_primary() -> Rig {
     let mut rig = Rig::new(Mode::Sync, |_, restored| {
         restored.hard_state = Some(hard(configuration(5, 2, 3, &[3]), 3, 0));
@@ -91,7 +91,7 @@ fn a_forced_start_that_succeeds_after_it_was_repeated_opens_a_certificate() {
     rig.pass(2_000);
     force(&mut rig, 5);
     let first = rig.pass(100);
-    // Another voter reports a newer epoch, so the second forced start names another epoch than the first.
+    // Another voter reports a newer epoch, so the second forced start uses a different epoch than the first.
     rig.hear(2, 3, 5, Body::Stale { configuration: known });
     force(&mut rig, 5);
     let won = rig

@@ -1,5 +1,5 @@
-//! Regression tests under the worst conditions that the contract allows: very late messages, lost entries, lagging
-//! peers.
+//! Regression tests under the worst conditions that the protocol must tolerate: very late messages, lost entries,
+//! lagging peers.
 
 mod certificates;
 mod forced_start;

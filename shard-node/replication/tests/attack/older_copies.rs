@@ -5,7 +5,7 @@ use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
 use fulcrum_replication::{Effect, LogChange};
 use fulcrum_types::{BootId, DataId, LogPosition, Mode, NodeId, Role};
 
-/// A restarted backup of epoch 2, which n2 leads. Its log ends at `last` of epoch 1.
+/// A restarted backup in epoch 2, with n2 as primary. The backup's last entry has index `last` and epoch 1.
 fn restarted(in_sync: &[u64], last: u64) -> Rig {
     Rig::new(Mode::Sync, |_, restored| {
         restored.hard_state = Some(hard(configuration(5, 2, 2, in_sync), last, 0));
@@ -81,7 +81,7 @@ fn heartbeat_to(boot: u64) -> HeartbeatClocks {
 #[test]
 fn a_match_in_an_older_epoch_does_not_confirm_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
-    // The new primary knows of 5 committed entries. Its predecessor had acknowledged 8.
+    // The new primary knows of 5 committed entries. The previous primary had acknowledged 8.
     rig.hear(2, 2, 5, append(at(5, 1), Vec::new(), 5, heartbeat_to(100)));
     assert!(
         !campaigns_against(&mut rig, at(8, 1)),
@@ -92,7 +92,8 @@ fn a_match_in_an_older_epoch_does_not_confirm_a_log() {
 #[test]
 fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
-    // After this message, the earlier incarnation acknowledged up to 9. The older copy of its disk lacks that.
+    // After this message, the earlier incarnation acknowledged entries up to index 9. The older copy of its disk lacks
+    // these entries.
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(99)));
     assert!(
         !campaigns_against(&mut rig, at(9, 2)),
@@ -104,7 +105,7 @@ fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
 fn a_message_to_this_incarnation_confirms_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(100)));
-    // n3 may hold more, but none of that was acknowledged.
+    // n3 may hold more entries, but none of them was acknowledged.
     assert!(campaigns_against(&mut rig, at(9, 2)));
 }
 
@@ -150,6 +151,6 @@ fn a_member_on_a_disk_copy_from_its_time_as_a_learner_gives_up_its_data_id() {
         restored.reverted = true;
     });
     let effects = rig.configure(configuration(5, 1, 2, &[1, 2, 3]));
-    // Otherwise, a group waits for an operator if all its members run on older copies.
+    // If the replica kept its data id, a group whose members all run on older copies would wait for an operator.
     assert!(gives_up_data_id(&effects));
 }

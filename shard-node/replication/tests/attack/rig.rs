@@ -1,4 +1,4 @@
-//! Test rig for one core. The test plays its peers, its disk and the metadata store.
+//! Test rig for one core. The test simulates the core's peers, its disk and the metadata store.
 
 use bytes::Bytes;
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, OrderedReplica};

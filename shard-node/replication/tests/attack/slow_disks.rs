@@ -1,4 +1,4 @@
-//! Replicas with slow disks that still work.
+//! Replicas whose disks are slow but have not failed.
 
 use crate::rig::{Rig, new_group};
 use fulcrum_replication::ordered::Body;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// A primary under load. Each backup has its own delay for acknowledging entries.
 struct Load {
     rig: Rig,
-    /// Time in milliseconds at which each entry was ordered.
+    /// Time at which each entry was appended, in milliseconds.
     ordered: Vec<u64>,
     /// Milliseconds that the disks of nodes 1, 2 and 3 need for a write.
     disks: [u64; 3],

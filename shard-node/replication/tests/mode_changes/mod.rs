@@ -6,7 +6,8 @@ use super::{Simulation, variable};
 use fulcrum_types::{Mode, ModeChange};
 
 impl Simulation {
-    /// Requests the next mode by the rules of the routers. A request can replace one that the group has not carried out.
+    /// Requests a random mode change that a router would allow. The request can replace an earlier request that is
+    /// still pending.
     fn request_next_mode(&mut self) {
         let w = &mut self.world;
         let is_done = w.configuration.mode_change == w.options.mode_change;
@@ -20,7 +21,8 @@ impl Simulation {
             Mode::Paxos => Mode::Raft,
         };
         w.request_mode(next);
-        // After a time in `async`, a disk can hold the only record of lost entries.
+        // Disable disk loss once the group may have been in `async`, because a disk can then hold the only record of
+        // lost entries.
         self.loses_disks = next.is_voting() && (self.loses_disks || w.configuration.mode_change.is_none());
     }
 
@@ -47,7 +49,7 @@ impl Simulation {
         }
     }
 
-    /// Returns how many requests the group carried out before the next one came.
+    /// Requests six mode changes. Returns how many of them the group completed before the next request.
     fn change_modes(&mut self) -> Result<u64, String> {
         let mut changes = 0;
         for _ in 0..6 {

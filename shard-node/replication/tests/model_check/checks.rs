@@ -8,7 +8,8 @@ impl State {
         self.broken.get_or_insert(what);
     }
 
-    /// Each epoch has one primary, in one incarnation. It holds everything that was committed before.
+    /// Checks that each epoch has one primary, in one incarnation, and that this primary holds all previously committed
+    /// entries.
     pub fn check_primary(&mut self, id: NodeId) {
         let node = self.node(id).clone();
         if !node.leads() {
@@ -20,7 +21,8 @@ impl State {
             Some(known) => self.fail(format!("{this:?} and {known:?} lead the same epoch")),
             None => {
                 self.led.push(this);
-                // Votes can arrive after a later epoch has committed entries. Such a primary cannot commit anything.
+                // Check only the newest primary. Delayed votes can elect a primary after a later epoch has committed
+                // entries, but that primary cannot commit anything.
                 let is_newest = self.led.iter().all(|(epoch, ..)| *epoch <= this.0);
                 if is_newest && !node.log().starts_with(&self.committed) {
                     self.fail(format!(
@@ -47,8 +49,8 @@ impl State {
         }
     }
 
-    /// An acknowledged entry is durable on a majority of the voters. The same step can change the voters, so those from
-    /// `before` the step count as well.
+    /// Checks that an acknowledged entry is durable on a majority of the voters. The same step can change the voters,
+    /// so a majority of `before`, the voters before the step, also suffices.
     pub fn check_acknowledged(&mut self, id: NodeId, through: Index, before: &[Member]) {
         let node = self.node(id);
         let epoch = node.log().get(through.prev().0 as usize).copied().unwrap_or_default();
@@ -60,7 +62,8 @@ impl State {
         }
     }
 
-    /// In `raft`, only a replica with all committed entries could win an election, even if all replicas restarted now.
+    /// Checks that in `raft` only a replica with all committed entries could win an election, even if all replicas
+    /// restarted now.
     pub fn check_future(&mut self) {
         let committed = self.committed.clone();
         for (at, candidate) in self.nodes.clone().iter().enumerate() {

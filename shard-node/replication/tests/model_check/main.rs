@@ -7,10 +7,11 @@
 //! - A committed position never changes, and each new primary holds all committed entries.
 //! - Acknowledged entries are durable on a majority of the voters.
 //!
-//! None of this may depend on time, so promises and timeouts can end at any moment. Leases are not checked.
+//! These guarantees must not depend on timing, so the model lets promises and timeouts end at any moment. Leases are
+//! not checked.
 //!
-//! A message arrives at once or is lost. A replica that has missed newer events keeps sending its old messages, which
-//! stands in for delayed ones. Disk writes complete at once. States that differ only in timers and flow control count as
+//! A message arrives at once or is lost. To model delayed messages, a replica that has missed newer events keeps
+//! sending its old messages. Disk writes complete at once. States that differ only in timers and flow control count as
 //! one state. The simulations cover what these simplifications leave out.
 //!
 //! `MODEL_FULL=1` searches 3 epochs and 2 changes. The normal tests use a smaller budget.
@@ -43,14 +44,15 @@ const RESTARTS: Budget = Budget {
     ..CALM
 };
 const CHANGES: Budget = Budget { changes: 2, ..CALM };
-/// The primary removes the voter that lost its disk, and adds it again. These are two changes as well.
+/// A lost disk also causes two changes of the voters: the primary removes the voter and adds it again.
 const LOST_DISK: Budget = Budget { lost_disks: 1, ..CALM };
 
 fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> State {
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
     // One entry per message, so that a replica can hold a part of the primary's log.
     options.append_bytes = 1;
-    // No timeout ends by itself, because all actions of a path take only a few heartbeats.
+    // The heartbeat interval is so short that no timeout expires by itself. A whole search path lasts only a few
+    // heartbeats.
     options.heartbeat = Duration::from_nanos(state::HEARTBEAT);
     let mut world = World::new(options, 3);
     prepare(&mut world);

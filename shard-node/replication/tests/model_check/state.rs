@@ -26,9 +26,9 @@ pub struct Node {
     pub status: Status,
     pub boots: u64,
     clock: u64,
-    /// The newest list of replicas that it has received from the metadata store.
+    /// Version of the newest list of replicas that this node has received from the metadata store.
     record: u64,
-    /// The last vote that it has received.
+    /// The last vote that this node has received.
     vote: Option<(Epoch, NodeId)>,
 }
 
@@ -53,13 +53,13 @@ impl Node {
         (self.status.last.epoch, self.status.last.index)
     }
 
-    /// Whether it is a candidate that has not won yet.
+    /// Whether this node is a candidate that has not won yet.
     fn campaigns(&self, id: NodeId) -> bool {
         let voted = self.disk.hard.as_ref().and_then(|hard| hard.voted);
         voted == Some((self.status.epoch, id)) && self.status.configuration.epoch < self.status.epoch
     }
 
-    /// A hash of everything that decides about votes, commits and changes of the voters.
+    /// A hash of all state that affects votes, commits and changes of the voters.
     fn key(&self) -> u64 {
         let (mut hasher, status) = (DefaultHasher::new(), &self.status);
         let c = &status.configuration;
@@ -84,7 +84,7 @@ impl Node {
 /// How many events of each kind a path may still contain.
 #[derive(Clone, Copy, Debug, Hash)]
 pub struct Budget {
-    /// The newest epoch.
+    /// The highest epoch that a path may reach.
     pub epochs: u64,
     /// Changes of the list of replicas.
     pub changes: u8,
@@ -102,7 +102,7 @@ pub enum Action {
     /// epoch after the given epoch.
     Timeout(NodeId, Epoch),
     Write(NodeId),
-    /// The first node is a primary. It learns that the second one should leave the group, or return to it.
+    /// The first node, a primary, learns that the second node should leave or rejoin the group.
     Change(NodeId, NodeId),
     Restart(NodeId),
     LoseDisk(NodeId),
@@ -182,7 +182,7 @@ impl State {
             actions.extend(others().flat_map(|peer| [false, true].map(|flag| Action::Exchange(id, peer, flag))));
         }
         if !node.leads() {
-            // The answers to its probes can tell a candidate of any newer epoch.
+            // A candidate can learn of any newer epoch from the replies to its probes.
             let newest = self.nodes.iter().map(|n| n.status.epoch.0).max().unwrap_or_default();
             let after = node.status.epoch.0..=newest.min(budget.epochs - 1);
             actions.extend(after.map(|epoch| Action::Timeout(id, Epoch(epoch))));
@@ -242,12 +242,13 @@ impl State {
         }
     }
 
-    /// Delivers the messages of the last step to one replica. Stops after the first one that adds an entry there.
+    /// Delivers the messages of the last step to one replica. Stops after the first message that changes the end of
+    /// that replica's log.
     fn deliver(&mut self, from: NodeId, to: NodeId) {
         let last = self.node(to).status.last;
         for (_, message) in std::mem::take(&mut self.sent).into_iter().filter(|sent| sent.0 == to) {
             match message.body {
-                // The voter's promises are over.
+                // Advance the voter's clock, so that its promises have ended.
                 Body::RequestVote { .. } => self.change(to).clock += LONG,
                 Body::Vote { .. } => self.change(to).vote = Some((message.header.epoch, from)),
                 Body::Probe { .. } | Body::ProbeReply { .. } => continue,
@@ -260,7 +261,8 @@ impl State {
         }
     }
 
-    /// The pre-vote only protects healthy epochs, so the model always grants it.
+    /// Expires the replica's timeouts. The model always grants the pre-vote, because a pre-vote only prevents the
+    /// disruption of a healthy epoch.
     fn time_out(&mut self, id: NodeId, newest: Epoch) {
         let before = self.node(id).status.clone();
         self.change(id).clock += LONG;
@@ -348,7 +350,8 @@ impl State {
         self.check_primary(id);
     }
 
-    /// Executes an effect. `before` are the voters before the step. Returns the input that reports its completion, if any.
+    /// Executes an effect. Returns the input that reports the effect's completion, if any. `before` lists the voters
+    /// before the step.
     fn run(&mut self, id: NodeId, effect: Effect, before: &[Member]) -> Option<Input> {
         match effect {
             Effect::Write { id: through, change } => {

@@ -245,7 +245,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Delivers the messages of a link that is held, one by one, until the recipient has an entry.
+/// Delivers the messages of a held link one by one, until the recipient's log reaches index `last`.
 fn deliver_through(world: &mut World, from: NodeId, to: NodeId, last: Index) -> Result<(), String> {
     while world.nodes.get(&to).ok_or("unknown node")?.volatile.last() < last {
         if !world.deliver(from, to) {

@@ -1,5 +1,5 @@
-//! Schedules for voting groups. Their guarantees depend on elections and on changes of the voters, so most faults here
-//! trigger or interrupt these operations.
+//! Fault schedules for `raft` and `paxos` groups. The guarantees of these modes depend on elections and on changes of
+//! the voters, so most faults here trigger or interrupt these operations.
 
 use super::Simulation;
 use fulcrum_replication::Input;
@@ -7,7 +7,7 @@ use fulcrum_types::{Epoch, NodeId, Role};
 use std::collections::BTreeSet;
 
 impl Simulation {
-    /// Runs a group through phases. In each phase, one fault lasts, and a majority can usually continue without the
+    /// Runs a group through phases. Each phase has one lasting fault, and a majority can usually continue without the
     /// faulty replica.
     pub fn disturb_voters(&mut self, steps: u64) {
         if self.rng.chance(70) {
@@ -24,7 +24,7 @@ impl Simulation {
             }
             phase = phase.saturating_sub(1);
             let epochs = self.world.checks.epochs_led.len();
-            // Time passes in pulses. Between them, several messages are exchanged.
+            // Time advances in occasional large jumps. The replicas exchange several messages between two jumps.
             self.world.time += match self.rng.below(40) {
                 0 => self.rng.below(pulse_max),
                 _ => self.rng.below(2),
@@ -66,7 +66,8 @@ impl Simulation {
         }
     }
 
-    /// Lets a new primary write its no-op, but not send it. Its log then ends in a later epoch than the others.
+    /// Lets a new primary write its no-op, but not send it. Its log then ends in a later epoch than the other replicas'
+    /// logs.
     fn cut_off_new_primary(&mut self) {
         let Some(primary) = self.newest_primary() else { return };
         self.world.persist(primary, usize::MAX);
@@ -119,8 +120,8 @@ impl Simulation {
         primaries.max().map(|(_, id)| id)
     }
 
-    /// Lists other nodes as replicas, as placement does, but adds and removes several at once. Does nothing while a voter
-    /// has lost its data, because the remaining voters could be too few.
+    /// Changes the list of replicas like placement, but adds and removes several nodes at once. Does nothing while a
+    /// voter has lost its data, because too few intact voters could remain.
     fn change_voters(&mut self) {
         let c = &self.world.configuration;
         if c.epoch == Epoch::ZERO || !self.has_intact_voters(1) {

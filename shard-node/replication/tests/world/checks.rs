@@ -12,9 +12,10 @@ pub const TRANSACTION_STEP: &str = "step";
 #[derive(Clone, Default)]
 pub struct Checks {
     pub broken: Vec<String>,
-    /// Whether a forced start has taken place. Committed entries can then be missing, and a certificate records it.
+    /// Whether a forced start has taken place. Committed entries can then be missing, and a loss certificate records
+    /// them.
     pub forced: bool,
-    /// The committed history, which all replicas share. Not in `async`.
+    /// The committed history, which all replicas must share. In `async`, their histories can differ.
     pub history: Vec<Entry>,
     /// Acknowledged entries, and when they were acknowledged, in real time.
     pub acknowledged: BTreeMap<(Index, Epoch), u64>,
@@ -25,7 +26,8 @@ pub struct Checks {
     pub served: u64,
     /// Acknowledged entries that were already lost when the group left `async`.
     pub lost_in_async: BTreeSet<(Index, Epoch)>,
-    /// How often a primary has changed the voters, and how often a voter has sent missing entries to a winner.
+    /// `voter_changes` counts changes of the voters. `fetches` counts how often a voter has sent missing entries to the
+    /// winner of an election.
     pub voter_changes: u64,
     pub fetches: u64,
     pub epochs_led: BTreeMap<Epoch, NodeId>,
@@ -87,7 +89,7 @@ impl Checks {
         self.reads.retain(|_, (at, _, _)| *at != node);
     }
 
-    /// Acknowledged entries with their times, without those that a failover in `async` has lost.
+    /// Acknowledged entries with their acknowledgement times. Excludes entries lost in an `async` failover.
     fn surviving(&self) -> impl DoubleEndedIterator<Item = (&(Index, Epoch), &u64)> {
         self.acknowledged
             .iter()
@@ -101,7 +103,8 @@ impl Checks {
     }
 }
 
-/// Checks that a configuration may follow another in the metadata store. Returns the error.
+/// Checks that configuration `new` may follow `old` in the metadata store. Returns a description of the violation, if
+/// any.
 pub fn succession(mode: Mode, old: &GroupConfiguration, new: &GroupConfiguration) -> Option<String> {
     if mode.is_voting() {
         let (old, new) = (old.version, new.version);
@@ -127,7 +130,7 @@ impl World {
         let kept: BTreeSet<_> = log.iter().map(|e| (e.position.index, e.position.epoch)).collect();
         let lost = self.checks.acknowledged.keys().filter(|at| !kept.contains(at));
         self.checks.lost_in_async = lost.copied().collect();
-        // Reads that began in `async` promise nothing about these entries.
+        // Reads that began in `async` need not see the lost entries.
         let newest = self.checks.newest_acknowledged();
         self.checks
             .reads
@@ -202,7 +205,7 @@ impl World {
         let entries = self.nodes[&id].volatile.history_to(through);
         for node in by {
             let durable = &self.nodes[node].durable;
-            // Does not apply to a node that has lost its disk since.
+            // Skip a node that has since lost its disk.
             let listed = self
                 .configuration
                 .in_sync
@@ -223,8 +226,8 @@ impl World {
                 .fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
         }
         let epoch = self.nodes[&id].core.as_ref().map(|c| c.status(self.now(id)).epoch);
-        // A replaced primary may still acknowledge an entry that all members held before the newer epoch began. The newer
-        // epoch then keeps the entry. It must not have acknowledged another one in its place.
+        // A deposed primary may still acknowledge an entry that all members held before the newer epoch began. The
+        // newer epoch keeps that entry, so it must not have acknowledged a different entry at the same index.
         let mut newer = self.checks.acknowledged.keys().filter(|(_, e)| Some(*e) > epoch);
         if let Some((index, newer)) = newer.find(|(i, _)| *i <= through).copied()
             && !self.checks.forced
@@ -250,8 +253,8 @@ impl World {
         }
     }
 
-    /// Checks that at most one replica has a lease. Two could serve reads, or acknowledge writes in `async`, at the
-    /// same time.
+    /// Checks that at most one replica has a lease. Two lease holders could serve reads, or acknowledge writes in
+    /// `async`, at the same time.
     pub fn check_leases(&mut self) {
         let time = self.time;
         let holds = |s: &Status| s.ready && s.lease_left.is_some();

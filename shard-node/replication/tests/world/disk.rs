@@ -1,4 +1,5 @@
-//! Storage of one replica. Each node has two copies: the runner's view, and the durable data that survives a crash.
+//! Simulated storage of one replica. Each node has two instances: the runner's volatile view, and the durable data that
+//! survives a crash.
 
 use fulcrum_replication::{HardState, LogChange, Restored};
 use fulcrum_types::{BootId, DataId, Entry, Index, LogPosition, ReplicatedTime};
@@ -6,7 +7,8 @@ use fulcrum_types::{BootId, DataId, Entry, Index, LogPosition, ReplicatedTime};
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub data: DataId,
-    /// Whether the runner has noticed that this is an older copy. The next hard state resets it.
+    /// Whether the runner has noticed that this disk is an older copy. The next write of the hard state clears this
+    /// flag.
     pub reverted: bool,
     pub hard: Option<HardState>,
     pub compacted: LogPosition,

@@ -18,7 +18,7 @@ use fulcrum_types::{BootId, ConfigVersion, DataId, GroupConfiguration, Mode, Mod
 use node::Node;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// How the metadata store handles a compare-and-swap.
+/// How the fake metadata store handles a compare-and-swap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metadata {
     /// Executes the compare-and-swap and reports the result.
@@ -52,7 +52,7 @@ pub struct World {
     /// Older copies of disks.
     pub copies: BTreeMap<NodeId, Disk>,
     pub trace: Vec<String>,
-    /// Whether to fill `trace`. This takes most of the time of a simulation.
+    /// Whether to record `trace`. Tracing takes most of a simulation's run time.
     pub tracing: bool,
     pub checks: Checks,
     pub ids: u64,
@@ -244,8 +244,8 @@ impl World {
         }
     }
 
-    /// Passes one of the three chunks of a snapshot. A chunk contains only the sender's id. The recipient copies the
-    /// state from `snapshots`.
+    /// Passes one of the three chunks of a snapshot to the sender's core. A chunk contains only the sender's id. The
+    /// recipient copies the state from `snapshots`.
     fn snapshot_part(&mut self, id: NodeId, to: NodeId, transfer: TransferId, number: u64) {
         let Some(snapshot) = self.snapshots.get(&(id, transfer, to)) else {
             return;
@@ -335,8 +335,8 @@ impl World {
         }
     }
 
-    /// Passes on the results that the runner has queued: configuration changes and reads, node leases, and snapshot
-    /// chunks.
+    /// Delivers the runner's queued inputs to the core. These are snapshot chunks and the results of compare-and-swaps,
+    /// configuration reads and node lease checks.
     pub fn drain_inbox(&mut self, id: NodeId) -> bool {
         let mut any = false;
         while let Some(input) = self.nodes.get_mut(&id).and_then(|n| n.inbox.pop_front()) {
@@ -464,7 +464,7 @@ impl World {
         self.copies.insert(id, copy);
     }
 
-    /// Restores the copy of a disk. If `known`, the runner has noticed it and assigns a new data id.
+    /// Reverts a disk to its saved copy. If `known` is set, the runner detects the reversion and assigns a new data id.
     pub fn revert_disk(&mut self, id: NodeId, known: bool) {
         let Some(copy) = self.copies.get(&id).cloned() else {
             return;

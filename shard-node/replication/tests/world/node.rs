@@ -24,7 +24,7 @@ pub struct Node {
     /// The disk completes no writes, but seems healthy.
     pub slow: bool,
     pub apply_held: bool,
-    /// The newest record of the metadata store that the core has received.
+    /// The newest group record that the core has received from the metadata store.
     pub record: Option<GroupConfiguration>,
     /// The monotonic clock shows `base + (real - since) x (1 + ppm)`, with `ppm` in parts per million.
     pub base: u64,

@@ -65,7 +65,7 @@ fn change(change: &LogChange) -> Option<String> {
     })
 }
 
-/// Messages of elections. The others are too many to show.
+/// Formats election messages. Returns `None` for other messages, which are too numerous to show.
 pub fn message(to: NodeId, message: &Message) -> Option<String> {
     let epoch = message.header.epoch;
     Some(match &message.body {
@@ -142,7 +142,7 @@ pub fn status(id: NodeId, s: &Status) -> String {
     line
 }
 
-/// What a replica would remember after a crash.
+/// Formats the durable state, which a replica would still have after a crash.
 pub fn disk(id: NodeId, hard: &HardState, log: &[Entry]) -> String {
     let voted = match hard.voted {
         Some((epoch, candidate)) => format!("voted for {candidate} in {epoch}"),

@@ -1,8 +1,8 @@
 //! Annotations of log entries: effects that the command of an entry does not show.
 //!
-//! A watch reads the log, not the state. When it reads an entry, the state that decided a condition may be gone. The
-//! state machine therefore records such effects next to the entry: writes without effect, retries and expired values.
-//! Most entries need no annotation and cost nothing.
+//! A watch reads the log, not the state. It cannot evaluate a write's condition, because the state may have changed
+//! since the write. The state machine therefore records writes without effect, retries and expired values next to the
+//! entry. Most entries need no annotation and cost nothing.
 
 use super::value::ValueRecord;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,13 +14,14 @@ use fulcrum_types::Version;
 pub(super) struct EntryAnnotation {
     /// The command had no effect, because it was a retry or was rejected.
     pub(super) nothing: bool,
-    /// Numbers of the writes without effect. Their condition failed, or there was nothing to delete.
+    /// Indexes, within the entry, of the writes that had no effect: the condition failed, or there was nothing to
+    /// delete.
     pub(super) unchanged: Vec<u32>,
     /// Writes that replaced an expired value, with the version of that value.
     pub(super) upon_expired: Vec<(u32, Version)>,
     /// Expired values that were removed after the writes: their keys and versions.
     pub(super) expired: Vec<(Bytes, Version)>,
-    /// Writes of transactions that this entry committed. Its command does not include them.
+    /// Writes of the transactions that this entry committed. The entry's command does not include these writes.
     pub(super) became: Vec<Became>,
 }
 

@@ -42,7 +42,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Reads the record from a state. An empty state gives zeros.
+    /// Reads the `Applied` record of a state generation. Returns zeros for an empty state.
     pub fn read(reader: &impl Reader, group: GroupId, generation: Generation) -> Result<Self, StorageError> {
         let Some((last, rest)) = read_applied(reader, group, generation)? else {
             return Ok(Applied::default());
@@ -72,7 +72,7 @@ impl Applied {
     }
 }
 
-/// The size is missing in records of older versions.
+/// Decodes the data size. Returns `None` for records written by older releases, which did not store it.
 fn decode_size(mut decoder: Decoder) -> Result<Option<DataSize>, Malformed> {
     if decoder.is_empty() {
         return Ok(None);

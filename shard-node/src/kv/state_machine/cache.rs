@@ -34,7 +34,7 @@ impl Cache {
         }
     }
 
-    /// Changes the size limit. If the young generation exceeds it, the old one is dropped.
+    /// Changes the size limit. If the young generation exceeds the new limit, it replaces the old generation.
     pub(super) fn resize(&mut self, bytes: usize) {
         self.budget = bytes / 2;
         if self.young_bytes > self.budget {
@@ -92,7 +92,7 @@ impl Cache {
     }
 }
 
-/// Largest value that is copied, in bytes. Copying larger ones would cost more than it saves.
+/// Largest value that `side_by_side` copies, in bytes. Copying larger values would cost more than it saves.
 const SMALL: usize = 1024;
 
 /// Copies key and value into one allocation. Comparing the key then also loads the start of the value into the

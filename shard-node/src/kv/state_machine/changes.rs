@@ -1,8 +1,8 @@
 //! Derives the changes of an applied entry from the entry and its annotation.
 //!
-//! A change is an effect that a reader can observe: a value was set, deleted or expired. Changes of the writes come
-//! first, then those of expiries. The writes of a transaction across groups become changes when they become visible.
-//! That is the entry that resolves the transaction, and its annotation has the writes.
+//! A change is an effect that a reader can observe: a value was set, deleted or expired. Changes from writes come
+//! first, then changes from expiries. The writes of a cross-group transaction become changes at the entry that resolves
+//! the transaction, because they become visible there. That entry's annotation contains the writes.
 
 use super::annotation::{Became, EntryAnnotation};
 use super::value::Content;

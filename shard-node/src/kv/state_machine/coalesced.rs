@@ -4,8 +4,8 @@
 //! own keys, and its own conditions. Its result does not affect the others. A retry is recognized, whether it arrives
 //! alone or with other requests.
 //!
-//! No key occurs twice, which is checked before the entry is proposed. The version of a key is the index of its entry,
-//! so two writes of one key would get the same version.
+//! No key occurs twice in an entry. This is checked before the entry is proposed. The version of a key is the index of
+//! its entry, so two writes of one key would get the same version.
 
 use super::{ApplyOutcome, Moment, StateMachine};
 use crate::bugs::{Bug, as_if_applied};
@@ -20,7 +20,7 @@ impl StateMachine {
         requests: &[WriteRequest],
     ) -> Result<ApplyOutcome, StorageError> {
         let mut results = Vec::with_capacity(requests.len());
-        // Number of the request's first write within the entry.
+        // Index of the request's first write within the entry.
         let mut first = 0;
         for WriteRequest { idempotency, ops, .. } in requests {
             let idempotency = idempotency
@@ -43,7 +43,7 @@ impl StateMachine {
     }
 }
 
-/// Returns the result of a request with this many writes.
+/// Converts the outcome into the result of a request with `ops` writes.
 fn answer(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, RequestError> {
     match outcome {
         ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) if outcomes.len() == ops => Ok(outcomes),

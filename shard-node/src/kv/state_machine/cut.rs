@@ -1,14 +1,14 @@
 //! Consistent cuts for backups, as replicated state.
 //!
-//! **Guarantees.** A group is paused from the entry with `Pause` to the entry with `Resume`. In between it prepares and
-//! commits no new transactions. A commit is decided before the pause or not at all. Plain writes, aborts and resolves
-//! continue. The log alone shows whether the pause lasted: it ends at a replicated time, and `Resume` reports whether
-//! it came before that.
+//! **Guarantees.** A group is paused from its `Pause` entry to its `Resume` entry. In between, it prepares and commits
+//! no new transactions. A commit is decided before the pause or not at all. Plain writes, aborts and resolves continue.
+//! The log alone shows whether the pause lasted until `Resume`. A pause expires at a fixed replicated time, and
+//! `Resume` reports whether it was applied before the expiry.
 //!
 //! **Protocol.** [`StateMachine::cut`] applies a step. The state machine checks [`StateMachine::is_paused`] before each
-//! prepare or commit. It keeps one record, for the last cut, which makes repeated steps harmless. [`page`] and
-//! `verdicts` read the pinned snapshot: [`page`] returns keys with their intents, `verdicts` the decisions of a home
-//! group. The reader combines them.
+//! prepare or commit. It keeps a record of the last cut only, and this record makes repeated steps idempotent. [`page`]
+//! and `verdicts` read the pinned snapshot: [`page`] returns keys with their intents, and `verdicts` returns the
+//! decisions of a home group. The backup reader combines the two.
 //!
 //! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
 
@@ -32,7 +32,7 @@ pub(super) struct Pause {
     point: CutPoint,
     /// Replicated time in milliseconds after which the pause is over.
     until_ms: u64,
-    /// The group was resumed before that time.
+    /// Whether the group was resumed before `until_ms`.
     resumed: bool,
 }
 
@@ -139,8 +139,8 @@ impl StateMachine {
     }
 }
 
-/// Returns the keys of a pinned snapshot from `start` on, in order. A page has about `max_bytes`, and at least one key
-/// if any is left. The value of a key and its intent are always on the same page.
+/// Returns one page of a pinned snapshot's keys in order, beginning at `start`. A page holds about `max_bytes`, and at
+/// least one key if any is left. The value of a key and its intent are always on the same page.
 pub(crate) fn page(
     state: &impl Reader,
     group: GroupId,

@@ -1,8 +1,8 @@
 //! Records that are due at a replicated time: values that expire and tombstones that are no longer needed.
 //!
-//! The index maps (time, key) to a version. Overwriting a value leaves its index entry in place. When that entry is
-//! due, its version no longer matches, and it is ignored. Each log entry handles a bounded number of due records, the
-//! same on every replica. Until then, an expired value is only invisible.
+//! The due index maps (time, key) to a version. Overwriting a value leaves its index entry in place. When that entry
+//! becomes due, its version no longer matches, so the sweep ignores it. Each log entry sweeps a bounded number of due
+//! records, the same number on every replica. Until it is swept, an expired value stays stored but invisible.
 
 use super::applied::size_of;
 use super::retry::Place;
@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use fulcrum_common::record::{Decoder, put_varint};
 use fulcrum_types::{DataSize, ReplicatedTime, Version};
 
-/// Due time when no record is due.
+/// Sentinel due time for when no record is scheduled.
 pub(super) const NEVER: u64 = u64::MAX;
 
 impl StateMachine {
@@ -71,7 +71,7 @@ impl StateMachine {
         let replaced = size_of(&key, Some(&record));
         match record.content {
             // The tombstone keeps the version of the value. A reader that saw the expired key as absent therefore sees
-            // the same state after this.
+            // the same state after the removal.
             //
             // If an entry writes a key twice, both writes have the same version. `at_ms` can then be the expiry time of
             // the first write, which no longer applies.
@@ -106,14 +106,14 @@ impl StateMachine {
     }
 }
 
-/// The due entries of an index by time.
+/// The entries of a time-ordered index that are due.
 pub(super) struct Due {
     pub(super) entries: Vec<DueEntry>,
     /// Time of the next entry, or [`NEVER`] if there is none.
     pub(super) next_ms: u64,
 }
 
-/// An entry of an index by time.
+/// An entry of a time-ordered index.
 pub(super) struct DueEntry {
     pub(super) at_ms: u64,
     /// The complete key.
@@ -123,8 +123,8 @@ pub(super) struct DueEntry {
     pub(super) value: Bytes,
 }
 
-/// Returns up to `most` entries that are due at `now`. No entry may exist before `from_ms`. Starting there avoids
-/// deleted entries, which the storage must skip one by one until it drops them.
+/// Returns up to `most` entries that are due at `now`. The index must have no entries before `from_ms`. Starting at
+/// `from_ms` avoids deleted entries, which the storage engine must skip one by one until compaction removes them.
 pub(super) fn due(
     reader: &impl Reader,
     place: Place,

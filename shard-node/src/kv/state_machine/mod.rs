@@ -10,12 +10,13 @@
 //! - A write is applied at most once. The state machine first looks up its idempotency key in the retry table.
 //! - The version of a key is the index of the entry that wrote it. A delete leaves a tombstone with a version, so
 //!   versions never repeat.
-//! - An expired value is invisible at once. It is removed later, a bounded number per entry.
+//! - An expired value becomes invisible immediately. Later log entries remove expired values, a bounded number per
+//!   entry.
 //! - Some effects do not show in the command: a failed condition, a retry, an expiry. The state machine stores them as
 //!   an annotation of the entry. [`changes_of`] reads both.
 //! - A write to a key that a transaction has locked is *blocked* as a whole and changes nothing.
 //!
-//! `transactions` documents transactions, and `cut` the consistent cuts for backups.
+//! The module `transactions` documents transactions. The module `cut` documents the consistent cuts for backups.
 //!
 //! **Out of scope.** The replication core decides when a replica may serve a read. Limits on keys and values are
 //! checked before a command is proposed.
@@ -59,8 +60,8 @@ use std::time::Duration;
 use transactions::{Moment, Table};
 use value::{Content, ValueRecord};
 
-/// Maximum number of due records handled per applied entry. An entry with many writes handles more: two for each write.
-/// This keeps up with the writes without delaying them noticeably.
+/// Maximum number of due records swept per applied entry. An entry with many writes raises the limit to two records per
+/// write. The sweep thus keeps up with the writes without delaying them noticeably.
 const SWEEP_PER_ENTRY: usize = 64;
 
 /// Limits of the state machine. They affect the replicated state, so they must be the same on all replicas and must
@@ -79,7 +80,8 @@ pub struct Limits {
     pub retry_bytes: usize,
     /// Maximum age of a transaction, from its begin to its decision.
     pub max_transaction_age: Duration,
-    /// How far a timestamp may be ahead of this group's replicated time. It may come from a group with a later time.
+    /// How far a timestamp may be ahead of this group's replicated time. The timestamp may come from a group whose
+    /// replicated time is further ahead.
     pub spread: Duration,
     /// Maximum number of transactions that are prepared and not resolved.
     pub prepared: usize,
@@ -164,11 +166,12 @@ impl ApplyOutcome {
 /// Why a committed command was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum ApplyRejection {
-    /// The request is older than the retention, or below its client's low-water mark.
+    /// The request is older than the retention period, or its sequence number is below its client's low-water mark.
     #[error("the idempotency key or transaction id has expired")]
     OutcomeExpired,
-    /// The client id was issued too far in the future, even compared with the time of any other group.
-    #[error("the client id was issued too far in the future; the request was not applied; use a new client id")]
+    /// The client id's issue time is ahead of replicated time by more than the largest allowed difference between
+    /// groups.
+    #[error("the client id's issue time is too far in the future; the request was not applied; use a new client id")]
     IssuedInTheFuture,
     /// The same client id was used with another issue time.
     #[error("the client id was used before with another issue time; the request was not applied; use a new client id")]
@@ -195,7 +198,7 @@ pub enum ApplyRejection {
     #[error("the group has too many prepared transactions")]
     TooManyPrepared,
     /// The group is paused for a backup.
-    #[error("a backup pauses the transactions of the group")]
+    #[error("the group's transactions are paused for a backup")]
     PausedForBackup,
     /// Another group is the home group of the transaction.
     #[error(
@@ -356,7 +359,7 @@ impl StateMachine {
         Ok(outcome)
     }
 
-    /// Stages the applied position and the changed clients of the retry table. One call serves many entries, which
+    /// Stages the applied position and the changed client records of the retry table. Calling it once for many entries
     /// saves writes.
     pub fn stage_applied(&mut self, store: &mut Store) {
         self.retries.stage_clients(store, self.place());
@@ -382,8 +385,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies writes that share one idempotency key and one lock check. `first` is the number of the first write
-    /// within the entry.
+    /// Applies writes that share one idempotency key and one lock check. `first` is the index of the first write within
+    /// the entry.
     fn write(
         &mut self,
         store: &mut Store,
@@ -499,7 +502,8 @@ impl StateMachine {
     }
 }
 
-/// Whether a condition holds. `current` is the value of the key, and `changed` the version of its last write or delete.
+/// Whether a condition holds. `current` is the value of the key. `changed` is the version of the key's last write or
+/// delete.
 fn holds(condition: &Condition, current: Option<&Versioned>, changed: Option<Version>) -> bool {
     match condition {
         Condition::None => true,

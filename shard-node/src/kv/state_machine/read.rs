@@ -17,7 +17,7 @@ pub struct Rows {
 }
 
 impl StateMachine {
-    /// Returns the time used to check for expired values. It is that of the last applied entry.
+    /// Returns the replicated time of the last applied entry. Reads use it to check whether a value has expired.
     #[must_use]
     pub fn time(&self) -> ReplicatedTime {
         self.applied.time

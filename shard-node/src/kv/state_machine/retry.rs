@@ -4,11 +4,11 @@
 //! The same condition decides when an outcome is dropped and when its request is rejected: issue time + retention <
 //! replicated time. Both use the time in the log, so no clock error can apply a request twice.
 //!
-//! The requests of a client overlap. The table therefore keeps all outcomes above the client's low-water mark, and
-//! requests below the mark are rejected.
+//! A client can have several requests in flight. The table therefore keeps all outcomes above the client's low-water
+//! mark, and rejects requests below the mark.
 //!
-//! The outcomes are in the store. Memory has only their sequence numbers and sizes. The size limit of the table is
-//! computed from its content, so all replicas reject the same requests, even after a restart.
+//! The outcomes are in the store. Only their sequence numbers and sizes are in memory. The table's size is computed
+//! from its content alone, so all replicas reject the same requests at the size limit, even after a restart.
 
 use super::{ApplyRejection, Limits, damaged};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key, state_range};

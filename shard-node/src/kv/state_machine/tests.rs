@@ -71,7 +71,7 @@ fn the_size_of_an_old_state_is_computed_when_it_is_opened() {
     assert_eq!(bench.machine.applied().size, size);
     let generation = bench.machine.generation;
     let key = state_key(GROUP, generation, StateKind::Applied, &[]);
-    // Epoch, index and time, as written by releases without a size.
+    // The record format of older releases: epoch, index and time, but no data size.
     bench.store.put(Space::State, key, Bytes::from_static(&[1, 3, 12]));
     let applied = Applied::read(&bench.store, GROUP, generation).unwrap();
     assert_eq!((applied, applied.size), (bench.machine.applied(), size));

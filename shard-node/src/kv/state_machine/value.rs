@@ -25,7 +25,7 @@ pub(super) enum Content {
 }
 
 impl ValueRecord {
-    /// Returns the value, unless it is deleted or expired at that time.
+    /// Returns the value, unless the key is deleted or the value has expired by `at`.
     pub(super) fn visible(self, at: ReplicatedTime) -> Option<Versioned> {
         match self.content {
             Content::Value { value, expires_at_ms } if expires_at_ms == 0 || expires_at_ms > at.0 => Some(Versioned {
@@ -37,7 +37,7 @@ impl ValueRecord {
         }
     }
 
-    /// Returns the version of a value that has expired at that time.
+    /// Returns the version of the value if it has expired by `at`.
     pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
         match self.content {
             Content::Value { expires_at_ms, .. } if expires_at_ms != 0 && expires_at_ms <= at.0 => Some(self.version),
@@ -45,7 +45,7 @@ impl ValueRecord {
         }
     }
 
-    /// Returns the same record with its value in the memory of `encoded`. The original value may be a slice of a large
+    /// Returns a copy of the record whose value points into `encoded`. The original value may be a slice of a large
     /// message.
     pub(super) fn backed_by(&self, encoded: &Bytes) -> Self {
         let content = match &self.content {

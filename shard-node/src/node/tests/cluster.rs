@@ -1,4 +1,5 @@
-//! Three nodes with the real protocol core, a network without faults, and a metadata store that answers at once.
+//! Three nodes with the real protocol core, a fake network without faults, and a fake metadata store that answers
+//! immediately.
 
 mod cuts;
 mod expiry;

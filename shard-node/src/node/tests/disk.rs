@@ -199,7 +199,7 @@ fn an_entry_that_cannot_be_decoded_stops_the_replica() {
     assert_eq!(bench.replies()[0].1.as_ref().unwrap_err().code(), "STOPPED");
 }
 
-/// An entry that an old primary had and the surviving history lacks.
+/// A divergence record for an entry that an old primary had but the surviving history lacks.
 fn divergence() -> Divergence {
     let entry = Entry {
         position: position(1, 4),

@@ -1,4 +1,4 @@
-//! When a primary lets its core advance replicated time.
+//! Tests when a primary asks its core to advance replicated time.
 
 use super::fake::*;
 use crate::event::Event;
@@ -25,7 +25,8 @@ fn entry(index: u64, time: u64, payload: Payload) -> Vec<Effect> {
     ]
 }
 
-/// A primary that has applied this many values. They were written at replicated time 1,000 and expire after 500 ms.
+/// Returns a primary that has applied `count` values. The values were written at replicated time 1,000 and expire after
+/// 500 ms.
 fn brief_values(count: usize) -> Bench {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     let brief = |n: usize| WriteOp {
@@ -86,7 +87,8 @@ fn remaining_expired_values_are_removed_by_the_next_entries_at_once() {
         }
         _ => Vec::new(),
     });
-    // Each entry removes 64 values. After that, only the tombstones are due, in ten minutes.
+    // Each entry removes 64 values. Once all values are removed, the next due time is the expiry of their tombstones,
+    // ten minutes later.
     assert_eq!(expiry_ticks(&mut bench, 1_000, 1_050), [1_500; 4]);
     assert_eq!(expiry_ticks(&mut bench, 1_050, 1_200), [601_600]);
 }

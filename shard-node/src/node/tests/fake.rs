@@ -1,4 +1,4 @@
-//! A node with scripted protocol cores.
+//! Test harness: a node whose protocol cores are scripted fakes.
 
 use crate::event::{Event, Output, RequestId};
 use crate::node::{Boot, Node, NodeSettings};
@@ -15,7 +15,7 @@ pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub(super) const GROUP: GroupId = GroupId(1);
 pub(super) const ME: NodeId = NodeId(1);
 
-/// The effects of a scripted core for each input.
+/// Maps each input of a scripted core to the effects that the core returns.
 pub(super) type Script = Arc<dyn Fn(Now, Input) -> Vec<Effect> + Send + Sync>;
 
 /// The state that all scripted cores of a node share.
@@ -169,13 +169,13 @@ impl Bench {
         self.node.end_iteration(at(ms), &mut self.out);
     }
 
-    /// Lets the cores produce these effects at a tick, in an iteration of their own.
+    /// Makes the scripted cores return `effects` on a tick, then ends the iteration.
     pub(super) fn effects(&mut self, ms: u64, effects: Vec<Effect>) {
         self.begin_effects(ms, effects);
         self.iterate(ms);
     }
 
-    /// The same, without ending the iteration.
+    /// Like `effects`, but does not end the iteration.
     pub(super) fn begin_effects(&mut self, ms: u64, effects: Vec<Effect>) {
         let effects = Mutex::new(effects);
         self.script(move |_, input| match input {

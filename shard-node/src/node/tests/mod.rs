@@ -1,5 +1,5 @@
-//! Tests of the node on a memory disk. Tests of single behaviours use scripted protocol cores, the others use the real
-//! one.
+//! Tests of the node on an in-memory disk. Tests of single behaviours use scripted fake protocol cores. The remaining
+//! tests use the real core.
 
 mod admission;
 mod cluster;

@@ -1,5 +1,5 @@
-//! A bank over two groups of one node. Coordinators that can die at any step transfer money, audits read all accounts,
-//! and the node crashes. The tests check only what clients can observe.
+//! A bank workload on two groups of one node. Coordinators transfer money and can die at any step. Audits read all
+//! accounts, and the node crashes. The tests check only what clients can observe.
 
 mod bank;
 mod story;
@@ -28,7 +28,7 @@ struct Transfer {
 
 enum Step {
     Reading(BTreeMap<GroupId, Observed>),
-    /// The other group prepares. The request for the home group comes next.
+    /// The other group is preparing. The field holds the request to send to the home group next.
     Preparing(PrepareRequest),
     Committing,
     Deciding,

@@ -1,4 +1,4 @@
-//! Polls of watches at one replica: what they search, and how they are answered.
+//! Tests watch polls at one replica: which log entries a poll searches, and how the replica answers it.
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
@@ -7,7 +7,8 @@ use fulcrum_types::*;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// A replica that has applied this many writes, alternately to "a" and "b", and permits every read.
+/// Returns a replica that has applied `writes` writes, alternating between keys "a" and "b". Its scripted core permits
+/// every read.
 fn applied(writes: u64) -> Bench {
     let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
     more(&mut bench, 1, writes);

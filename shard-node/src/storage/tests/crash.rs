@@ -1,4 +1,4 @@
-//! Crashes. The store must keep a prefix of the batches, including every batch that was reported as synced.
+//! Crash tests. The store must keep a prefix of the batches, including every batch that was reported as synced.
 
 use super::mirror::{open_fjall, owner};
 use crate::storage::testing::Random;
@@ -11,14 +11,14 @@ fn number(n: u64) -> Bytes {
     Bytes::copy_from_slice(&n.to_be_bytes())
 }
 
-/// Stages batch `n`: it adds a record with that number and sets the counter to it.
+/// Stages batch `n`. The batch adds a record with key `n` and sets the `last` counter to `n`.
 pub(super) fn stage(store: &mut Store, n: u64, durability: Durability) -> BatchId {
     store.put(Space::Log, number(n), Bytes::from(vec![7; 300]));
     store.put(Space::Meta, Bytes::from_static(b"last"), number(n));
     store.require(durability)
 }
 
-/// Returns the number of batches in the store. Panics if they are not a prefix.
+/// Returns the number of batches in the store. Panics if they are not a prefix of the staged batches.
 pub(super) fn prefix(store: &impl Reader) -> u64 {
     let last = store.get(Space::Meta, b"last").unwrap();
     let last = last.map_or(0, |b| u64::from_be_bytes(b[..].try_into().unwrap()));

@@ -1,4 +1,4 @@
-//! Damaged files. Unsynced data is truncated, and missing synced data is always reported.
+//! Tests with damaged files. Unsynced data is truncated, and missing synced data is always reported.
 
 use super::crash::{prefix, stage};
 use super::files;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
 
-/// A store after a crash. `ends` has the end of each batch in the journal.
+/// A store after a crash. `ends` holds the end offset of each batch in the journal.
 struct Ended {
     directory: TempDir,
     journal: PathBuf,
@@ -50,7 +50,8 @@ impl Ended {
         self.directory.path()
     }
 
-    /// Simulates the worst result of a power loss: nothing of the watermark had reached the disk.
+    /// Deletes the watermark file. This simulates the worst case of a power loss, in which no write of the watermark
+    /// reached the disk.
     fn forget_watermark(&self) {
         fs::remove_file(self.path().join("synced")).unwrap();
     }
@@ -71,7 +72,8 @@ impl Ended {
         Ok(prefix(&Store::new(Box::new(backend))))
     }
 
-    /// Asserts that the open fails with the name of the journal and changes nothing, twice.
+    /// Tries twice to open the store. Asserts that each attempt fails with an error that names the journal, and changes
+    /// nothing.
     fn assert_refused(&self, why: &str) {
         let before = self.bytes();
         for _ in 0..2 {
@@ -177,7 +179,7 @@ fn the_watermark_reveals_missing_synced_batches() {
     store.assert_refused("the last batch was synced");
 }
 
-/// The engine starts a new journal when one is large. A finished journal was synced completely.
+/// The engine starts a new journal when the current one grows large. Every older journal was synced completely.
 #[test]
 fn an_incomplete_batch_in_an_older_journal_is_an_error() {
     let store = ended(&[Durability::Written; 5]);
@@ -217,7 +219,7 @@ fn a_missing_journal_is_detected() {
     assert!(matches!(store.open(), Err(StorageError::CorruptStore { .. })));
 }
 
-/// Damages each byte of a journal. Its last two batches were never synced.
+/// Damages each byte of a journal in turn. The journal's last two batches were never synced.
 #[test]
 fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
     let store = ended(&UNSYNCED_TAIL);
@@ -231,7 +233,7 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         let mut watermark = Watermark::open(&directory).unwrap();
         let repaired = repair(&directory, &mut watermark);
         let left = store.bytes().len();
-        // The damage may increase the engine's sequence number of the last synced batch. That loses nothing.
+        // The damage may increase the engine's sequence number of the last synced batch. Such damage loses no data.
         let grown = (store.ends[2] + 5..store.ends[2] + 13).contains(&at);
         match repaired {
             Ok(()) => {

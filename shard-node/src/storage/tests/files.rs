@@ -34,7 +34,7 @@ pub(super) fn journal(directory: &Path) -> PathBuf {
     journals.max().expect("the store must have a journal")
 }
 
-/// Truncates the space that the engine allocated in advance, except 100 bytes. Small files make the tests faster.
+/// Truncates a journal's preallocated space to 100 bytes. Small files make the tests faster.
 pub(super) fn trim(journal: &Path) -> usize {
     let bytes = fs::read(journal).unwrap();
     let written = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);

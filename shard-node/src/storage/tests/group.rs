@@ -171,7 +171,8 @@ fn applied_state_is_written_when_a_compaction_depends_on_it() {
     let reopened = open(&disk.survivor());
     let group = GroupStore::open(&reopened, GROUP).unwrap().storage;
     assert_eq!(self::machine(&reopened, &group).applied().position.index, Index(30));
-    // Of 30 outcomes, those of finished requests were never written. Only the last ones of each client remain.
+    // The store never wrote the outcomes of finished requests. Of the 30 outcomes, only the latest ones of each client
+    // remain.
     let (start, end) = state_range(GROUP, group.generation(), StateKind::Outcome);
     assert_eq!(reopened.range(Space::State, &start, &end).count(), 25);
 }
@@ -218,8 +219,8 @@ fn truncation_after_a_crash_removes_old_annotations() {
     for index in [3, 6, 10] {
         put_annotation(&mut store, GROUP, Index(index), b"noted");
     }
-    // The annotations are written, but not the state from the same entries. After a crash, these entries count as not
-    // applied.
+    // The annotations reach the disk, but the applied state of the same entries does not. After a crash, these entries
+    // count as not applied.
     store.require(Durability::Synced);
     store.close_iteration().unwrap();
     store.persisted(disk.complete().unwrap().id);

@@ -24,7 +24,8 @@ pub(super) fn open_fjall(path: &Path) -> (FjallBackend, bool, Receiver<BatchDone
     (backend, clean, done)
 }
 
-/// Combines both backends. A batch is complete once both have written it.
+/// A test backend that mirrors every operation to the disk and memory backends. A batch is complete once both have
+/// written it.
 struct Mirror {
     disk: FjallBackend,
     disk_done: Receiver<BatchDone>,

@@ -74,7 +74,8 @@ fn tables(path: &Path) -> u64 {
         .sum()
 }
 
-/// Waits up to 30 s until the total size of all tables fits. The engine writes and merges tables on its own threads.
+/// Waits up to 30 s until the total size of all tables satisfies `fits`. The engine writes and merges tables on its own
+/// threads.
 #[expect(clippy::disallowed_methods, reason = "it waits for another thread, with a bound")]
 fn wait_for_tables(path: &Path, fits: impl Fn(u64) -> bool) -> u64 {
     for _ in 0..3000 {

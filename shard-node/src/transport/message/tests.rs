@@ -1,4 +1,4 @@
-//! Round trips of replication messages, and decoding of truncated messages and false lengths.
+//! Tests round trips of replication messages, and the decoding of truncated messages and invalid length fields.
 
 use super::*;
 use fulcrum_types::{GroupConfiguration, Member, NodeId, Payload};

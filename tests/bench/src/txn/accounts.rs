@@ -48,7 +48,7 @@ impl Accounts {
         Ok(pairs)
     }
 
-    /// Opens accounts in any groups.
+    /// Opens the named accounts, regardless of which groups they fall in.
     pub(super) async fn open_all(&self, names: &[String]) -> Result<()> {
         for name in names {
             self.open(name).await?;

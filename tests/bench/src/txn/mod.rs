@@ -198,7 +198,7 @@ impl TransactionBench {
     }
 }
 
-/// Returns the number of fsyncs of all nodes per response.
+/// Returns the number of fsyncs per response, summed over all nodes.
 fn each_cost(load: &Load, disk: Fsyncs) -> f64 {
     disk.count / load.answered.max(1) as f64
 }

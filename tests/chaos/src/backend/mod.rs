@@ -124,8 +124,8 @@ pub enum MachineFault {
     Drain,
 }
 
-/// The observed state of a machine fault. It depends on the machine's own state and on whether the member answers from
-/// elsewhere.
+/// The observed state of a machine fault. It depends on the machine's own state and on whether the member answers
+/// requests from another machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineCondition {
     /// The fault is present, and the member does not answer.
@@ -141,8 +141,8 @@ pub enum MachineCondition {
 pub struct SupportedFaults(BTreeMap<Ability, Result<(), String>>);
 
 impl SupportedFaults {
-    /// Creates an offer from the result for each ability. An error contains the reason. Abilities that are not listed
-    /// are not available.
+    /// Creates the set of supported faults from one result per ability. An error gives the reason why the ability is
+    /// unavailable. Abilities that are not listed are unavailable.
     #[must_use]
     pub fn new(abilities: impl IntoIterator<Item = (Ability, Result<(), String>)>) -> Self {
         Self(abilities.into_iter().collect())
@@ -193,7 +193,7 @@ impl Setup {
     /// Creates the network and storage of the cluster. Does not start the members.
     ///
     /// # Errors
-    /// Something cannot be created. The error names it.
+    /// A resource cannot be created. The error names the resource.
     pub async fn make(self, folder: process::folder::Folder) -> Result<Box<dyn Backend>> {
         Ok(match self {
             Setup::Process(setup) => Box::new(process::Processes::new(setup, folder).await?),
@@ -236,7 +236,7 @@ pub trait Backend: Send {
     /// Returns the state of a member's process.
     async fn condition(&mut self, member: Member) -> Result<Condition>;
 
-    /// Checks whether a member reports that it is ready. Otherwise returns the reason.
+    /// Checks whether a member reports that it is ready. The error gives the reason if it is not.
     async fn ready(&mut self, member: Member) -> Result<(), String>;
 
     /// Blocks a link.
@@ -270,7 +270,7 @@ pub trait Backend: Send {
     /// Measures the current delay of a link.
     async fn transit(&mut self, link: Link) -> Result<Duration>;
 
-    /// Deletes all data of a node that does not run.
+    /// Deletes all data of a node that is down.
     async fn wipe(&mut self, node: NodeId) -> Result<()>;
 
     /// Fills the disk of a node completely.

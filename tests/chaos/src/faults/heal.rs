@@ -1,7 +1,8 @@
 //! Removes all faults at once: before a run, after the last run, and after Ctrl-C.
 //!
-//! This module observes the cluster instead of relying on records, so it can be called at any time and repeatedly. A
-//! run must not start while a fault is left, because it would measure the faults of the previous run.
+//! This module finds faults by observing the cluster, not from a record of injected faults. It can therefore be called
+//! at any time and repeatedly. A run must not start while a fault remains, because the run would measure the faults of
+//! the previous run.
 
 use super::LOOK_EVERY;
 use crate::backend::{Ability, Backend, Condition, Link, Member, Signal};
@@ -46,7 +47,7 @@ struct PresentFaults {
     members: Vec<FaultyMember>,
 }
 
-/// A member that does not run or has failpoints.
+/// A member that is down, is paused or has failpoints.
 struct FaultyMember {
     member: Member,
     /// Active failpoints. Always empty for members other than nodes.
@@ -143,7 +144,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
 
-    /// A simulated cluster of three members that obeys all commands and records them.
+    /// A fake backend with three members that applies and records all commands.
     #[derive(Default)]
     struct FakeBackend {
         conditions: BTreeMap<Member, Condition>,

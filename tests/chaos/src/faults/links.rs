@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const MENDED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Returns the links to block in order to partition `member` from the selected others.
+/// Returns the links to block in order to partition `member` from the members that `others` selects.
 pub(super) fn between(members: Vec<Member>, member: Member, others: PartitionPeers, way: Direction) -> Vec<Link> {
     let nodes = members
         .iter()

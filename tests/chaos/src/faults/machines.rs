@@ -1,5 +1,5 @@
-//! Machine faults: paused, restarted and drained machines. The tool verifies them by the machine's state, and by a
-//! request from another machine to its member.
+//! Machine faults: paused, restarted and drained machines. The tool verifies a fault by reading the machine's state and
+//! by sending the member a request from another machine.
 
 use super::FaultInjector;
 use crate::backend::{MachineCondition, MachineFault, Member};

@@ -45,7 +45,7 @@ pub enum FaultTarget {
     Node(NodeId),
     /// All nodes. The first node is recorded as the target.
     Nodes,
-    /// The router that the bank's clients prefer.
+    /// The router that the clients of the bank workload prefer.
     Router,
     /// etcd.
     Etcd,
@@ -76,7 +76,7 @@ pub enum PartitionPeers {
     Etcd,
     /// The routers.
     Routers,
-    /// Every second other node. The remaining nodes can still reach both sides.
+    /// Half of the other nodes: every second one. The remaining nodes can still reach both sides.
     SomeNodes,
 }
 
@@ -98,7 +98,8 @@ pub enum Fault {
     Kill,
     /// Blocks the links to the other nodes, then sends SIGKILL. The last writes are then only on the target's disk.
     KillUnheard,
-    /// SIGKILL. Only one of the other nodes, the hub, can then reach the rest. The hub lacks the last writes.
+    /// SIGKILL, plus a partition of the surviving nodes. Only one of them, the hub, can reach all the others. The hub
+    /// lacks the last writes.
     KillLeavingHub,
     /// The target and one router are partitioned from all other members.
     Minority,

@@ -11,14 +11,15 @@ use std::time::Duration;
 const DIES_WITHIN: Duration = Duration::from_secs(2);
 /// Time limit for a graceful shutdown. A node transfers its primaries for at most 3 s, then syncs its data.
 const DRAINS_WITHIN: Duration = Duration::from_secs(15);
-/// Time limit for a node to start with an empty disk. Its old lease in the metadata store lasts 10 s. Then its replicas
-/// must be rebuilt.
+/// Time limit for a node to start with an empty disk. The node's old lease in the metadata store expires after 10 s.
+/// Then the node's replicas must be rebuilt.
 const TAKEN_WITHIN: Duration = Duration::from_secs(30);
 const START_EVERY: Duration = Duration::from_millis(250);
-/// Time between blocking the links and the kill. In this time, an `async` primary can acknowledge writes that its
-/// backups do not receive.
+/// Time between blocking the links and killing the node. During this time, an `async` primary can acknowledge writes
+/// that its backups do not receive.
 const LAST_WORDS: Duration = Duration::from_millis(80);
-/// Time for which the hub receives nothing. Every group commits writes in this time, but no lease expires.
+/// How long the hub of `Fault::KillLeavingHub` is cut off. Every group commits writes during this time, but no lease
+/// expires.
 const HUB_LAGS: Duration = Duration::from_millis(300);
 
 impl FaultInjector<'_> {
@@ -27,8 +28,8 @@ impl FaultInjector<'_> {
         self.until_condition(member, Condition::Gone, DIES_WITHIN).await
     }
 
-    /// The links stay blocked until the member starts again. Otherwise, the kernel would still send what is left in the
-    /// buffers of the dead process.
+    /// Partitions a node from the other nodes, then kills it. The links stay blocked until the node restarts.
+    /// Otherwise, the kernel would still send the data left in the dead process's socket buffers.
     pub(super) async fn kill_unheard(&mut self, member: Member, injected: &mut InjectedFault) -> Result<()> {
         injected.links = between(self.backend.members(), member, PartitionPeers::Nodes, Direction::Both);
         self.partition_unseen(&injected.links).await?;
@@ -38,7 +39,8 @@ impl FaultInjector<'_> {
         self.see_partition(&injected.links).await
     }
 
-    /// The hub is connected again only after the kill, so that it cannot catch up with the primary.
+    /// Injects `Fault::KillLeavingHub`. Reconnects the hub only after the primary is killed, so that the hub cannot
+    /// catch up with the primary.
     pub(super) async fn kill_leaving_hub(&mut self, member: Member, injected: &mut InjectedFault) -> Result<()> {
         let mut nodes = self.backend.members();
         nodes.retain(|other| matches!(other, Member::Node(_)));
@@ -97,7 +99,7 @@ impl FaultInjector<'_> {
     pub(super) async fn start_until_taken(&mut self, member: Member) -> Result<()> {
         let until = now() + nanos(TAKEN_WITHIN);
         loop {
-            // Do not wait for the process to run: a rejected node may end before this is observed.
+            // Do not wait to see the process running: a rejected node may exit before the tool observes it.
             if self.backend.condition(member).await? == Condition::Gone {
                 self.backend.start(member).await?;
             }

@@ -4,9 +4,9 @@
 //! module verifies three other rules:
 //!
 //! - A certificate lists only values that a client has written.
-//! - It lists no write that was reported as failed. A write whose condition did not hold may be listed, because it is a
-//!   normal log entry.
-//! - If a disk never came back, the certificate must not claim to know its contents.
+//! - A certificate lists no write that was reported as failed. A write whose condition did not hold may be listed,
+//!   because it is a normal log entry.
+//! - If a primary lost its disk, the certificate must not claim to know what that disk contained.
 
 use super::Check;
 use fulcrum_checker::{History, Outcome, ValueId};

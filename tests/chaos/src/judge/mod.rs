@@ -1,8 +1,9 @@
 //! Checks the recorded histories. The checkers trust only what clients observed, not the store.
 //!
-//! The surviving log is derived from the loss certificates, if there are any. Otherwise it is derived from the
-//! positions that clients received: an epoch owns all indices from the first index seen in that epoch. A final read of
-//! every key covers what this misses. An undecided check does not count as a pass.
+//! The surviving log is the log that remains after all failovers. It is derived from the loss certificates, if there
+//! are any. Otherwise it is derived from the log positions that clients received: each epoch starts at the first index
+//! seen in that epoch. A final read of every key detects the losses that this method misses. An undecided check does
+//! not count as a pass.
 
 mod certificates;
 #[cfg(test)]
@@ -34,13 +35,13 @@ const SHOWN: usize = 3;
 pub struct Check {
     /// The property and the keyspace.
     pub name: String,
-    /// Amount of evidence that was checked.
+    /// Number of items checked, such as operations, keys or transactions.
     pub judged: usize,
     /// Number of violations.
     pub violations: usize,
     /// Some of the violations, with the operations that prove them.
     pub shown: Vec<String>,
-    /// Number of cases without a decision.
+    /// Number of cases that the checker could not decide.
     pub undecided: usize,
 }
 
@@ -149,8 +150,8 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
     ));
 
     let lost: BTreeSet<usize> = durable.lost.iter().copied().collect();
-    // In `async` keyspaces, lost writes cannot be visible at the end. In the other modes, they count as a violation
-    // here too.
+    // In `async` keyspaces, the final values are not expected to include lost writes. In the other modes, a lost write
+    // also fails the check of the final values.
     let excused = match mode.may_lose_writes() {
         true => lost.clone(),
         false => BTreeSet::new(),
@@ -183,7 +184,7 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
     }
 }
 
-/// Checks the bank.
+/// Checks that the transfers of the bank workload were atomic.
 #[must_use]
 pub fn money(ledger: &Ledger) -> Check {
     let report = bank::check(ledger);
@@ -197,7 +198,7 @@ pub fn money(ledger: &Ledger) -> Check {
     }
 }
 
-/// Checks the lists.
+/// Checks that the list-append history is strictly serializable.
 #[must_use]
 pub fn lists(history: &TransactionHistory) -> Check {
     let report = serializability::check(history);

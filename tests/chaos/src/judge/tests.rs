@@ -1,4 +1,4 @@
-//! Tests that violations in histories and certificates are found.
+//! Tests that the checks detect violations in histories and certificates.
 
 use super::*;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};

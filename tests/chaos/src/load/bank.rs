@@ -1,5 +1,5 @@
-//! Clients of the bank. Some transfer money between accounts of two keyspaces in transactions. Others read all balances
-//! at one moment.
+//! Clients of the bank workload. Some use transactions to transfer money between accounts of two keyspaces. Others read
+//! a consistent snapshot of all balances.
 
 use super::{Failures, LoadContext, PlacedKey, now};
 use bytes::Bytes;
@@ -16,7 +16,8 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(4);
 /// Time limit for looking up the outcome of a transaction whose response was lost.
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(6);
 const TRANSFER_EVERY: Duration = Duration::from_millis(100);
-/// Interval between two statements. A statement succeeds only if no transfer commits while it reads.
+/// Interval between two bank statements (reads of all balances). A statement succeeds only if no transfer commits while
+/// it reads.
 const STATEMENT_EVERY: Duration = Duration::from_millis(120);
 const LARGEST: u64 = 100;
 /// Opening balance of each account.

@@ -3,8 +3,8 @@
 use fulcrum_client::Error;
 use std::collections::BTreeMap;
 
-/// Failed transactions: rejected ones, those whose every attempt was aborted, and those whose response was lost. The
-/// last kind counts even if a lookup finds the outcome later.
+/// Counts of failed transactions. A transaction fails if it is rejected, all its attempts are aborted, or its response
+/// is lost. A lost response counts even if a lookup finds the outcome later.
 #[derive(Clone, Debug, Default)]
 pub struct Failures {
     /// Number of failures by error code.

@@ -2,7 +2,8 @@
 //! and many groups. A checker decides whether the results have a serial order ([`fulcrum_checker::serializability`]).
 //!
 //! Attempts that the client retried are known to be aborted. The history contains them as separate transactions, as the
-//! checker requires. New lists regularly replace the old ones, because every read returns a whole list.
+//! checker requires. The clients regularly switch to new lists to keep reads small, because every read returns a whole
+//! list.
 
 use super::bank::{DEADLINE, became};
 use super::{Failures, LoadContext, now};
@@ -35,7 +36,7 @@ pub struct ListKeyspace {
     pub id: KeyspaceId,
 }
 
-/// The records of these clients.
+/// The records of the list-append clients.
 #[derive(Default)]
 pub struct ListRecords {
     /// The transactions and their results.
@@ -87,7 +88,7 @@ impl List<'_> {
     }
 }
 
-/// One attempt of a transaction, as its closure recorded it.
+/// One attempt of a transaction, with the steps that the transaction closure recorded.
 struct Attempt {
     began: u64,
     steps: Vec<Step>,
@@ -129,7 +130,7 @@ pub async fn appends(
     records
 }
 
-/// Reads each list, and appends to those with the flag set.
+/// Reads each list in `lists`, and appends to each list whose flag is true.
 async fn transact(
     client: &Client,
     lists: &[(List<'_>, bool)],

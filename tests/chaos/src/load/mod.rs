@@ -2,8 +2,8 @@
 //!
 //! There are four kinds of clients:
 //!
-//! - *Probes* write one key per group without a pause. They show the first acknowledged write after a fault and the
-//!   longest pause.
+//! - *Probes* write one key per group in a tight loop. They measure the time to the first acknowledged write after a
+//!   fault, and the longest gap between acknowledged writes.
 //! - *Clients* run all operations on a few hot keys of two keyspaces, at every consistency level. Each has a session.
 //! - *Tellers* transfer money and read all balances ([`bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
@@ -119,7 +119,7 @@ pub enum OperationKind {
     Write,
 }
 
-/// The measured data of one operation.
+/// Measurements of one operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// The kind of the operation.
@@ -141,7 +141,7 @@ pub struct Sample {
 pub struct ClientRecords {
     /// The histories of all sessions, by keyspace.
     pub logs: BTreeMap<String, Vec<ClientLog>>,
-    /// The measured data of all operations.
+    /// Measurements of all operations.
     pub samples: Vec<Sample>,
     /// The first error message of each code.
     pub failed_like: BTreeMap<&'static str, String>,
@@ -307,8 +307,7 @@ impl RecordingClient {
             };
             self.records.failed_like.entry(error.code()).or_insert_with(words);
         }
-        // After a failover of an `async` keyspace has lost what the session has seen, the client must start a new
-        // session.
+        // If an `async` failover lost writes that the session has seen, the client must start a new session.
         if let Some(RequestError::HistoryLost { .. }) = error.and_then(Error::request_error) {
             self.in_session = self.keyspace.clone().in_session(&Session::new());
             let old = std::mem::replace(&mut self.log, self.context.new_log());

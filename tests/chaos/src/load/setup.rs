@@ -1,6 +1,7 @@
 //! Prepares a run: creates its keyspaces and finds keys in each of their groups.
 //!
-//! The receipt of a read shows the key's group. The first write of each key is also the start of the history.
+//! The receipt of a read shows which group a key belongs to. The history of each key starts with the first write that
+//! this module makes.
 
 use super::bank::{Account, OPENING};
 use super::lists::ListKeyspace;
@@ -16,7 +17,7 @@ use std::time::Duration;
 /// Number of hot keys per group.
 const HOT: usize = 8;
 const ACCOUNTS: usize = 4;
-/// Maximum number of keys to try until every group has enough.
+/// Maximum number of candidate keys to try while searching for enough keys in every group.
 const TRIED: u64 = 4_000;
 const WITHIN: Duration = Duration::from_secs(20);
 const READY_WITHIN: Duration = Duration::from_secs(30);
@@ -32,7 +33,7 @@ pub struct LoadSetup {
     pub shelves: Arc<Vec<ListKeyspace>>,
     /// Names of all keyspaces, to drop them after the run.
     pub names: Vec<String>,
-    /// The records of the first writes.
+    /// The records of the initial writes, made before the load starts.
     pub records: ClientRecords,
 }
 

@@ -122,7 +122,8 @@ pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     once(rng, Fault::Kill, FaultTarget::Etcd, lasts, lasts + ms(5_000))
 }
 
-/// The killed nodes start again after etcd, because a node cannot start without it. Five replicas survive both kills.
+/// The killed nodes restart after etcd, because a node cannot start without etcd. A group of five replicas tolerates
+/// the loss of both nodes.
 pub(super) fn etcd_down_failover(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(68_000));
     // The first kill comes after the leases of the nodes in etcd have expired, which takes 10 s.

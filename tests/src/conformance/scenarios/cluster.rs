@@ -13,7 +13,7 @@ use fulcrum_types::{Fsync, GroupId, MapVersion, Mode, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Returns the plan of a calm cluster. All groups belong to one keyspace.
+/// Returns the plan of a cluster without random faults. All groups belong to one keyspace.
 pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
     let calm = PlanOptions {
         mode: Some(mode),
@@ -26,7 +26,7 @@ pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
         .map(|nodes| nodes.iter().copied().map(NodeId).collect())
         .collect();
     let nodes: BTreeSet<NodeId> = placed.iter().flatten().copied().collect();
-    // A group has an even number of replicas only for a while, when one of them is replaced.
+    // A group has an even number of replicas only temporarily, while one of them is being replaced.
     let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
     let factor = (largest - 1) / 2 * 2 + 1;
     let keyspace = KeyspaceOptions {
@@ -88,7 +88,7 @@ fn keys_of(map: &ClusterMap, group: GroupId) -> Vec<Bytes> {
     own.take(2).collect()
 }
 
-/// Returns the plan of one coordinator that crashes only on command, and of one client.
+/// Returns a plan with one client and one coordinator. The coordinator crashes only when the scenario requests it.
 fn one_coordinator(seed: u64) -> TransactionPlan {
     let choice = PlanOptions {
         profile: Profile::Calm,

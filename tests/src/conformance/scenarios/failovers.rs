@@ -9,7 +9,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_types::{Level, LogPosition, NodeId};
 use std::time::Duration;
 
-/// How long the adversary delays votes.
+/// How long the `late_votes` scenario keeps delaying votes.
 const VOTES_DELAYED_FOR: Time = 20 * SEC;
 
 /// The primary acknowledges a write that no backup receives, and crashes.
@@ -113,7 +113,7 @@ pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
 /// Delays every vote until the candidate has begun its next election. No message is lost.
 pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
     let (old, backup) = (stage.primary()?, stage.last_backup()?);
-    // Messages must be in the queue when the adversary looks at it.
+    // Delay messages by at least 2 ms, so that they are still queued when `delay_votes` inspects the queue.
     stage.world.network.quality = Quality {
         delay_min: 2 * MS,
         delay_max: 4 * MS,
@@ -136,7 +136,7 @@ pub(super) fn late_votes(stage: &mut Stage) -> Outcome {
     stage.recover(response, "no election succeeds while all votes are late")
 }
 
-/// Runs the next millisecond. Delays each vote while its candidate is still in that epoch.
+/// Runs the simulation for one millisecond. Delays each vote until its candidate has moved on to a later epoch.
 fn delay_votes(world: &mut World) {
     let end = world.now + MS;
     let due: Vec<_> = std::iter::from_fn(|| world.queue.next(end)).collect();

@@ -1,8 +1,8 @@
 //! Scenarios that show what a mode does not promise.
 //!
-//! A scenario is a script in a small cluster (`stage`). It returns the anomaly, or nothing if the group kept the
-//! property. A mode that does not promise the property must show the anomaly. A mode that promises it must not show the
-//! anomaly with any seed.
+//! A scenario is a script that runs in a small simulated cluster (`stage`). The script returns the anomaly, or `None`
+//! if the group kept the property. A mode that does not promise the property must show the anomaly. A mode that
+//! promises the property must not show the anomaly with any seed.
 
 mod cluster;
 mod failovers;
@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub struct Anomaly {
     /// What happened.
     pub what: String,
-    /// The receipt, certificate or error that reports it.
+    /// The receipt, certificate or error that reports the anomaly.
     pub reported_by: String,
 }
 
@@ -32,7 +32,7 @@ pub type Outcome = Result<Option<Anomaly>, String>;
 pub struct Scenario {
     /// The name on the command line and in the matrix.
     pub id: &'static str,
-    /// What it shows.
+    /// The anomaly that the scenario shows.
     pub title: &'static str,
     /// The nodes of each group.
     groups: &'static [&'static [u64]],

@@ -5,7 +5,7 @@ use super::{Anomaly, Outcome};
 use crate::sim::time::{MS, SEC};
 use fulcrum_types::Level;
 
-/// A client reads at a backup that has lost its primary.
+/// A client reads at a backup that is partitioned from its primary.
 pub(super) fn stale_read(stage: &mut Stage) -> Outcome {
     let (primary, backup) = (stage.primary()?, stage.last_backup()?);
     stage.isolate(backup);
@@ -32,7 +32,7 @@ pub(super) fn stale_read(stage: &mut Stage) -> Outcome {
     }))
 }
 
-/// The primary is alone on one side. The other side elects a new primary.
+/// A partition isolates the primary. The other replicas elect a new primary.
 pub(super) fn minority_side(stage: &mut Stage) -> Outcome {
     let old = stage.primary()?;
     stage.isolate(old);
@@ -45,7 +45,8 @@ pub(super) fn minority_side(stage: &mut Stage) -> Outcome {
     }))
 }
 
-/// The primary crashes. One of the other four replicas still reaches the rest, but lacks the last write.
+/// The primary crashes. Of the other four replicas, only one (the hub) still reaches the rest. The hub lacks the last
+/// write.
 pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
     let (old, hub) = (stage.primary()?, stage.last_backup()?);
     stage.cut(old, hub);

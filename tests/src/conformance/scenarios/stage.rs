@@ -1,7 +1,7 @@
-//! The stage of a scenario: whole nodes in the simulation, clients that reach every node, and the printed lines.
+//! The test harness of a scenario: simulated shard-nodes, clients that reach every node, and the printed transcript.
 //!
-//! Nothing happens by chance. The scenario sends every request and causes every fault. Timeouts have the defaults of
-//! the product. The seed determines delays, clock rates and the speed of the disks.
+//! There are no random requests or faults. The scenario sends every request and causes every fault. Timeouts have their
+//! production defaults. The seed determines delays, clock rates and the speed of the disks.
 
 use super::cluster::plan;
 use super::words::{error_in_words, in_words, value_in_words, write_in_words};
@@ -22,7 +22,7 @@ use fulcrum_types::{
 
 pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub(super) const KEYSPACE_NAME: &str = "orders";
-/// Maximum time for a start, a failover, or a request that is repeated.
+/// Time limit for a cluster start, a failover, or a request with all its retries.
 pub(super) const RECOVERED_WITHIN: Time = 20 * SEC;
 /// A mode that promises availability must accept writes again within this time after a fault.
 pub(super) const FAILOVER_MAX: Time = 10 * SEC;
@@ -97,7 +97,7 @@ impl Stage {
         }
     }
 
-    /// Adds a request, which began at `since`, and its response.
+    /// Prints a request that began at `since`, and its response.
     fn report(&mut self, since: Time, request: &str, response: &str) {
         self.say_at(since, request);
         let lines = wrap(response, WIDTH - 14).into_iter();
@@ -145,7 +145,7 @@ impl Stage {
         self.say(format!("{node} crashes"));
     }
 
-    /// Interrupts both directions between two nodes.
+    /// Blocks the link between two nodes in both directions.
     pub(super) fn cut(&mut self, a: NodeId, b: NodeId) {
         let (a, b) = (Endpoint::Node(a), Endpoint::Node(b));
         self.world.network.partition(a, b);
@@ -216,7 +216,7 @@ impl Stage {
 
     // ---- clients ----
 
-    /// Returns a key of a group. The group has two.
+    /// Returns the first of a group's two keys.
     pub(super) fn key(&self, group: usize) -> Bytes {
         self.world.plan.groups[group].keys[0].clone()
     }
@@ -310,7 +310,8 @@ impl Stage {
         }
     }
 
-    /// Commits a transaction that writes these keys. The coordinator crashes before it executes the effect `crash`.
+    /// Commits a transaction that writes these keys. If `crash` names an effect, the coordinator crashes before it
+    /// executes that effect.
     pub(super) fn commit(
         &mut self,
         client: &str,

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// How long the scenario writes after a backup has stopped.
 const WRITES_FOR: Time = 3 * SEC;
-/// A write that takes longer counts as delayed. It is half of the time after which a silent backup is removed.
+/// A write that takes longer than this counts as delayed. The limit is half the time after which a silent backup is
+/// removed from the in-sync set.
 const DELAYED_ABOVE: Time = 500 * MS;
 /// Deviation of the slow clock. The drift bound allows 10,000 ppm between two clocks.
 const SLOW_PPM: i64 = -900_000;
@@ -43,7 +44,7 @@ pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {
 pub(super) fn slow_clock(stage: &mut Stage) -> Outcome {
     let old = stage.primary()?;
     stage.isolate(old);
-    // The simulation must not report the second lease as a violation.
+    // Two primaries will hold a lease at once. The simulation must not report that as a violation.
     stage.world.plan.profile = Profile::BeyondBound;
     if let Some(host) = stage.world.hosts.get_mut(&old) {
         host.clock.set_rate(stage.world.now, SLOW_PPM);

@@ -6,7 +6,7 @@ use crate::sim::time::SEC;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{NodeId, RequestError};
 
-/// A client commits a transaction in a keyspace that may not support them.
+/// A client commits a transaction in a keyspace that may not support transactions.
 pub(super) fn txn_rejected(stage: &mut Stage) -> Outcome {
     let key = stage.key(0);
     match stage.commit("client", &[key], None) {
@@ -19,7 +19,8 @@ pub(super) fn txn_rejected(stage: &mut Stage) -> Outcome {
     }
 }
 
-/// A participant has prepared a transaction. It learns the decision only from the home group.
+/// A participant has prepared a transaction and is then partitioned from the home group, its only source of the
+/// decision.
 pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
     let keys = [stage.key(0), stage.key(1)];
     stage.commit("client", &keys, Some("decide commit"));

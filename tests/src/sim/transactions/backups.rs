@@ -1,13 +1,13 @@
-//! Backups that run during transactions and faults. The production core makes the cuts, and any replica with a snapshot
-//! serves their pages.
+//! Simulated backups that run concurrently with transactions and faults. The production core creates the cuts. Any
+//! replica with a pinned snapshot serves the pages of a cut.
 //!
 //! `judge_cuts` checks each cut. A cut contains each transaction completely or not at all. It contains all transactions
-//! that were acknowledged before the cut began, and none that began after it was complete. The bank's balances in it
-//! are consistent. If all writes belong to transactions, the cut also counts as a read of all lists at one moment,
-//! which must fit into the serial order of all transactions.
+//! that were acknowledged before the cut began, and none that began after the cut was complete. The bank balances in
+//! the cut are consistent. If all writes belong to transactions, the cut also counts as a snapshot read of all lists.
+//! That read must fit into the serial order of all transactions.
 //!
-//! Some runs also start a rival cut at the same time, as if its creator had abandoned it. The steps of both cuts reach
-//! the groups in any order.
+//! Some runs also start a concurrent "rival" cut, which acts like a cut that its creator abandoned. The steps of both
+//! cuts reach the groups in any order.
 
 use super::TransactionSimEvent;
 use super::group_calls::Owner;
@@ -27,7 +27,7 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Time for a group to answer a step or a read of a cut.
+/// Timeout for a group's response to a step or a read of a cut.
 const STEP_WITHIN: Time = 1_200 * MS;
 /// Number of retries of a read before the cut is abandoned.
 const TRIES: u32 = 5;
@@ -35,11 +35,11 @@ const TRIES: u32 = 5;
 const PAGE_BYTES: u32 = 12;
 /// One in this many runs with backups has rival cuts.
 const RIVALS: u64 = 4;
-/// In one of this many runs, cuts omit some groups, as if these had no primary.
+/// In one of this many runs, cuts omit some groups, as if those groups had no primary.
 const PARTIAL: u64 = 5;
 /// First id of rival cuts.
 const RIVAL: u64 = 1_000_000;
-/// Attempt number of steps without an awaited response. Real attempts start at 1.
+/// Attempt number for steps whose response is ignored. Real attempts start at 1.
 const UNAWAITED: u64 = 0;
 /// The client id of backups in the checkers' logs.
 const BACKUP: ClientId = ClientId(9_000);
@@ -72,7 +72,7 @@ enum Phase {
 struct CutReadState {
     cut: Cut,
     made: Time,
-    /// Groups that are not read completely, with the next key.
+    /// The groups that are not fully read yet, each with the next key to read.
     left: BTreeMap<Participant, Bytes>,
     asked: (Participant, CutOperation),
     tries: u32,
@@ -254,7 +254,8 @@ impl World {
             (Ok(CutAnswer::Page(page)), _) => {
                 match reading.verdicts.missing(&reading.cut, &page, 2) {
                     Ok(asks) => reading.look_ups = asks,
-                    // The home group had no primary. No group can tell whether the cut contains the transaction.
+                    // The cut omits the transaction's home group, which had no primary. No other group can tell whether
+                    // the cut contains the transaction.
                     Err(Unsettled::Outside { .. }) if reading.cut.points.len() < self.plan.groups.len() => {
                         self.record.reached("cut without a home group that it needs");
                         return self.release_cut(reading.cut);
@@ -285,7 +286,8 @@ impl World {
         self.read_on(began, reading);
     }
 
-    /// Requests what comes next: verdicts for a page, the next page, or the next group.
+    /// Sends the next request needed to read a cut: a decision lookup for an intent on the current page, or a read of
+    /// the next page or group.
     fn read_on(&mut self, began: Time, mut reading: Box<CutReadState>) {
         if let Some(look_up) = reading.look_ups.pop() {
             return self.ask_of_cut(began, reading, look_up);
@@ -377,8 +379,8 @@ impl ReadCut {
     }
 }
 
-/// Returns the cuts as reads of everything at one moment: of the lists if all writes belong to transactions, and of the
-/// bank.
+/// Converts the cuts to snapshot reads for the checkers. Each cut counts as a read of all accounts. If all writes
+/// belong to transactions, it also counts as a read of all lists.
 pub(super) fn as_reads(world: &World) -> Result<(TransactionLog, BankLog), String> {
     let workload = &world.transactions.workload;
     let plain = world.plan.transactions.as_ref().is_some_and(|plan| plan.plain > 0);

@@ -1,10 +1,9 @@
 //! Simulated clients of transactions. Each client runs one transaction at a time and logs the responses.
 //!
-//! A client reads through a coordinator, chooses its writes and commits. Without a response, or after `UNKNOWN`, it
-//! sends the same commit to any coordinator again, or asks a coordinator to settle the transaction. Some clients
-//! disappear instead. After an abort, the client runs the transaction again with a new id, new elements and the
-//! priority of the first attempt. Some operations use a single key without a coordinator: a read, followed by a write
-//! on condition of its version.
+//! A client reads through a coordinator, chooses its writes and commits. After a timeout or `UNKNOWN`, it resends the
+//! commit to any coordinator, or asks a coordinator to settle the transaction. Some clients disconnect instead. After
+//! an abort, the client retries the transaction with a new id, new elements and the priority of the first attempt. Some
+//! operations use a single key without a coordinator: a read, then a write that is conditional on the version read.
 //!
 //! A client is a state machine. The simulated world delivers its calls, responses and timeouts.
 
@@ -54,13 +53,13 @@ pub(super) struct ActiveTransaction {
     write: Option<Operation>,
     /// Whether an earlier commit may have taken effect.
     ambiguous: bool,
-    /// Whether an earlier commit without writes got no response. Its outcome has no effect, so a later response may
-    /// differ from the recorded outcome.
+    /// Whether an earlier attempt of a read-only commit got no response. Such a commit changes no state, so a later
+    /// response may differ from the recorded outcome.
     unanswered: bool,
     sends: u32,
     pub(super) seen: Vec<Observed>,
-    /// Whether the client used the id for another transaction, too. A lookup then tells nothing about the current
-    /// transaction.
+    /// Whether the client also used the id for another transaction. A lookup by id then cannot give the outcome of the
+    /// current transaction.
     pub(super) reused: bool,
 }
 
@@ -71,7 +70,7 @@ pub struct Client {
     /// The last transaction, with the outcome that the client knows.
     pub last: Option<(TransactionId, TransactionOutcome)>,
     pub(super) number: usize,
-    /// How far the time of issued ids is ahead of true time.
+    /// Offset by which the issue time of new ids is ahead of true time.
     pub(super) ids_ahead_ms: u64,
     banker: bool,
     pub(super) chosen: TransactionPlan,
@@ -144,7 +143,7 @@ impl Client {
 
     /// Returns the pause before the next transaction.
     pub fn think(&mut self) -> Time {
-        // At least a nanosecond, so that transactions of one client do not overlap.
+        // Pause for at least a nanosecond, so that transactions of one client do not overlap.
         1 + self.rng.skewed(0, self.chosen.think_max)
     }
 
@@ -250,7 +249,7 @@ impl Client {
         self.again(now)
     }
 
-    /// Returns the next call of the current phase, for the first time or again.
+    /// Returns the call for the current phase, as a first attempt or a retry.
     pub fn again(&mut self, now: Time) -> ClientAction {
         self.attempts += 1;
         self.awaited = Some(self.attempts);
@@ -283,7 +282,7 @@ impl Client {
         }
     }
 
-    /// Sends the commit, or the plain write.
+    /// Sends the commit, or the single-key write that uses no coordinator.
     fn send(&mut self, now: Time, timeout: Time) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
@@ -345,7 +344,7 @@ impl Client {
         ClientAction::Call { copies, want, timeout }
     }
 
-    /// Handles an attempt without a response in time.
+    /// Handles the timeout of an attempt.
     pub fn silence(&mut self, now: Time) -> ClientAction {
         self.awaited = None;
         self.unsure(now)
@@ -367,8 +366,8 @@ impl Client {
         }
         open.ambiguous = true;
         let plain = open.write.is_some();
-        // Clients that can find out the outcome continue for longer, because the checker can decide more with fewer
-        // unknown outcomes.
+        // A client that can still learn the outcome retries for longer. Fewer unknown outcomes let the checker decide
+        // more histories.
         if plain || open.reused && open.sends > 3 || now > open.until + 4 * SEC || self.rng.percent(4) {
             return self.end(now, TransactionOutcome::Unknown);
         }
@@ -452,7 +451,7 @@ impl Client {
         self.unsure(now)
     }
 
-    /// Handles a group's response to a plain operation.
+    /// Handles a group's response to a single-key operation that uses no coordinator.
     pub fn is_answered(&mut self, now: Time, result: Result<Answered, RequestError>) -> ClientAction {
         self.awaited = None;
         let Some(open) = &self.open else {
@@ -592,7 +591,7 @@ impl Client {
         self.commit(now, seen, vec![value(from - amount), value(to + amount)], false)
     }
 
-    /// Writes all opening balances, if no account exists yet. A late repetition therefore has no effect.
+    /// Writes all opening balances, on the condition that no account exists yet. A late retry therefore has no effect.
     fn open_accounts(&mut self, now: Time) -> ClientAction {
         let Some(open) = &self.open else {
             return ClientAction::Done;
@@ -603,8 +602,8 @@ impl Client {
         self.commit(now, &absent, values, true)
     }
 
-    /// Commits. Reads or conditions check that all keys are unchanged. With `tested`, written keys and every second
-    /// other key have conditions instead of reads.
+    /// Commits on the condition that all keys are unchanged. By default, read checks verify this. With `tested`,
+    /// conditions replace the read checks for written keys and for keys at odd indexes.
     fn commit(&mut self, now: Time, seen: &[Observed], values: Vec<Option<Bytes>>, tested: bool) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;

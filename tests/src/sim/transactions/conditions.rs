@@ -1,4 +1,4 @@
-//! Logs failed conditions for the checkers, because they tell a client something about the state.
+//! Logs failed conditions for the checkers. A failed condition reveals state to the client, like a read.
 
 use super::clients::{ActiveTransaction, Client, Ticket};
 use super::workload::Item;

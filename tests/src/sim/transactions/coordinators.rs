@@ -39,8 +39,8 @@ pub struct Coordinator {
     rng: Rng,
     requests: BTreeMap<RequestId, (usize, u64)>,
     last_request: u64,
-    /// A script can let the coordinator crash before an effect with this name. The number tells how many such effects
-    /// it executes first.
+    /// A crash that a script has scheduled: the name of the effect to crash before, and how many effects with that name
+    /// execute first.
     pub dies_before: Option<(&'static str, usize)>,
     /// What this incarnation has done for each of its transactions.
     pub(super) follows: BTreeMap<TransactionId, CommitProgress>,
@@ -134,7 +134,8 @@ impl World {
     /// Handles a client's call. A process that is off refuses the connection.
     pub(super) fn called(&mut self, number: usize, call: Call) {
         let (client, attempt) = (call.client, call.attempt);
-        // Scripts run without load, so their calls always pass. Repeated commits would arrive too late for the checks.
+        // After the load stops, drop repeated commits, because they would arrive too late for the checks. Scripts
+        // always run without load, so their calls are exempt.
         if attempt > FIRST_ASIDE && !self.load && !self.transactions.is_story(client, attempt) {
             return;
         }

@@ -1,7 +1,7 @@
 //! Calls to the primary of a group, by coordinators, nodes (`Output::Call`) and clients without a coordinator.
 //!
-//! The simulation routes calls like the services do. Its view of the primaries may be outdated. It follows redirects
-//! and repeats lost calls. Every call ends exactly once, at its deadline at the latest. The production code
+//! The simulation routes calls as the real services do. Its view of the primaries may be outdated. It follows redirects
+//! and retries lost calls. Every call completes exactly once, no later than its deadline. The production code
 //! ([`Attempts`]) selects the node for each attempt.
 
 use super::TransactionSimEvent;
@@ -22,13 +22,13 @@ use std::time::Duration;
 /// The caller, with its own id for the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// A node, in this incarnation.
+    /// A node, its incarnation and its call id.
     Node(NodeId, BootId, fulcrum_shard_node::event::CallId),
-    /// A coordinator, in this incarnation.
+    /// A coordinator, its incarnation and its call id.
     Coordinator(usize, u64, fulcrum_two_phase::CallId),
-    /// A client, with this attempt.
+    /// A client and its attempt number.
     Client(usize, u64),
-    /// The backup process, with this attempt.
+    /// The backup process and its attempt number.
     Backup(u64),
 }
 
@@ -57,7 +57,7 @@ pub struct GroupCalls {
     open: BTreeMap<u64, GroupCall>,
     last: u64,
     rng: Rng,
-    /// Probability in percent that the view lacks the primary of a group.
+    /// Probability in percent that the routing view omits the primary of a group.
     pub ignorance: u32,
 }
 
@@ -103,7 +103,7 @@ fn end_of(owner: Owner) -> Endpoint {
 fn kind_of(operation: &Operation) -> RequestKind {
     match operation {
         Operation::Read(read) => RequestKind::of_read(read.level, read.seen),
-        // Any replica can report a decision. Other replicas redirect the call to the primary.
+        // Any replica that knows the decision can report it. Otherwise the replica redirects the call to the primary.
         Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
         Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
         Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
@@ -112,7 +112,7 @@ fn kind_of(operation: &Operation) -> RequestKind {
 }
 
 impl World {
-    /// Calls a group. The caller receives exactly one response, if it still exists at that time.
+    /// Calls a group. The caller receives exactly one response, unless the caller no longer exists.
     pub(in crate::sim) fn ask_group(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) {
         let number = self.open_call(owner, to, operation, span);
         self.call_or_pause(number);
@@ -157,8 +157,8 @@ impl World {
         number
     }
 
-    /// Returns the primaries as a process may know them: from the metadata store. The store is outdated if a voting
-    /// group failed over without it. Some primaries may be missing.
+    /// Returns a routing view with the primaries from the metadata store. The store is outdated if a voting group
+    /// failed over without it. The view randomly omits some primaries.
     fn picture(&mut self) -> RoutingView {
         let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
@@ -230,7 +230,8 @@ impl World {
             format!("{from} sends to {node} in {}: {:?}", request.group, request.operation)
         });
         self.plan_step(self.now + wait, TransactionSimEvent::Silence(number, attempt));
-        // A connection never duplicates a call. Otherwise, an error for one copy would tell nothing about the other.
+        // The network never duplicates a call. If it did, an error response to one copy would not prove that the other
+        // copy had no effect.
         let mut request = Some(request);
         self.transmit(from, Endpoint::Node(node), || {
             let (request, caller) = (request.take()?, Caller::GroupCall { number, attempt });

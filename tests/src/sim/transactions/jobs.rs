@@ -15,9 +15,9 @@ pub enum Job {
     Lists {
         /// The lists, and whether to append to each.
         touched: Vec<(usize, bool)>,
-        /// Whether conditions check written lists and some others. Otherwise reads do.
+        /// Whether the commit validates the written lists and some other lists with conditions instead of read checks.
         tested: bool,
-        /// Whether a job without appends reads all values from one moment. It then needs no commit.
+        /// Whether a job without appends uses a consistent read. Such a job needs no commit.
         consistent: bool,
     },
     /// Transfers money.
@@ -42,7 +42,7 @@ pub enum Job {
         /// Whether to read by a scan.
         scan: bool,
     },
-    /// Writes the current balance of an account again, without a coordinator.
+    /// Rewrites an account with its current balance, without a coordinator.
     Rewrite(usize),
 }
 
@@ -84,8 +84,8 @@ pub enum ClientAction {
     Broken(String),
 }
 
-/// Adds a key to a commit, which then requires the key to be unchanged. With `tested`, a condition checks this,
-/// otherwise a read check does. If `value` is given, the commit also writes it.
+/// Adds a key to a commit and requires the key to be unchanged. With `tested`, a condition verifies this; otherwise a
+/// read check does. If `value` is given, the commit also writes the value.
 pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
     let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
     if tested {
@@ -107,7 +107,7 @@ pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, 
     }
 }
 
-/// Returns the read of a plain operation.
+/// Returns the read for a job that uses no coordinator.
 pub(super) fn plain_read(item: &Item, job: &Job, timeout: Time) -> ClientAction {
     let key = item.key.key.clone();
     let query = match job {
@@ -126,7 +126,7 @@ pub(super) fn plain_read(item: &Item, job: &Job, timeout: Time) -> ClientAction 
     }
 }
 
-/// Converts a value to the form of transactional reads.
+/// Converts a value to the result type of a transactional read.
 pub(super) fn observed(value: Option<fulcrum_types::Versioned>) -> Observed {
     let version = value.as_ref().map_or(Version::default(), |value| value.version);
     Observed { version, value }

@@ -1,4 +1,5 @@
-//! The end of a run with transactions: ends all faults, waits until nothing is unfinished, and runs the checkers.
+//! The final phase of a run with transactions: ends all faults, waits until all work has finished, and runs the
+//! checkers.
 
 use super::backups;
 use super::clients::Client;
@@ -19,8 +20,8 @@ const IN_DOUBT_MAX: Time = 5 * SEC;
 const LOOK: Time = 20 * MS;
 /// How long clients continue after all faults have ended.
 const CALM_LOAD: Time = 500 * MS;
-/// The property name reported if the checkers cannot decide a history. This counts as a failure, but no violation is
-/// known.
+/// The property name that a run reports if the checkers cannot decide a history. The run counts as failed, although no
+/// violation is known.
 pub const UNDECIDED: &str = "transactions (undecided)";
 
 /// Ends all faults, waits for the recovery and runs the checkers.
@@ -85,7 +86,7 @@ fn unfinished(world: &World, group: GroupId, node: NodeId) -> Option<Unfinished>
     world.hosts[&node].node.as_ref()?.unfinished(group).ok()?
 }
 
-/// Checks that no transaction is in doubt for too long. All groups have primaries at this time.
+/// Checks that no transaction is in doubt for too long. All groups have primaries when this check runs.
 fn check_in_doubt(world: &mut World, since: &mut BTreeMap<(GroupId, TransactionId), Time>) {
     let now = world.now;
     let mut found = BTreeSet::new();

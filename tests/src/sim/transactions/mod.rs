@@ -5,13 +5,13 @@
 //! ([`Attempts`](fulcrum_common::routing::Attempts)). **Simulated:** the processes around them ([`group_calls`],
 //! [`coordinators`]), the clients ([`clients`]) and backups ([`backups`]). All messages use the simulated network.
 //!
-//! **Faults:** all faults of nodes. In addition, coordinators crash before any effect, and several coordinators work on
-//! one transaction. Clients repeat commits at other coordinators, have them settled or disappear. Some ids are close to
-//! the maximum transaction age.
+//! **Faults:** all faults of nodes. In addition, a coordinator can crash before any effect, and several coordinators
+//! can work on one transaction. Clients resend commits to other coordinators, ask them to settle transactions, or
+//! disconnect. Some ids are almost as old as the maximum transaction age.
 //!
-//! **Checks** ([`judge`]): strict serializability of the lists and consistent balances of the bank, by the responses to
-//! clients. `invariants::records` checks the groups' records during the run. After all faults have ended, no locks,
-//! intents or unresolved transactions may remain, and no transaction may stay in doubt for too long.
+//! **Checks** ([`judge`]): the responses to clients must show strictly serializable lists and consistent bank balances.
+//! `invariants::records` checks the groups' records during the run. After all faults have ended, no locks, intents or
+//! unresolved transactions may remain, and no transaction may stay in doubt for too long.
 
 pub mod backups;
 pub mod clients;
@@ -55,7 +55,7 @@ pub enum TransactionSimEvent {
     Silence(u64, u64),
     /// A call reaches its deadline.
     Expired(u64),
-    /// The timer of a coordinator, in this incarnation.
+    /// The timer of a coordinator incarnation fires.
     Tick(usize, u64),
     /// A coordinator starts.
     Start(usize),
@@ -88,7 +88,7 @@ pub struct Transactions {
     /// The backups of the run.
     pub backups: Backups,
     pub(super) rng: Rng,
-    /// Calls without an awaited response, by client and attempt.
+    /// Background calls, for whose responses no client waits, by client and attempt.
     aside: BTreeMap<(usize, u64), UnawaitedCall>,
     last_aside: u64,
     /// The response to the last call of a script.

@@ -1,8 +1,8 @@
 //! Faults that a script schedules for single requests. A request arrives late, or the group's primary crashes at a
 //! certain step of its processing.
 //!
-//! The steps lie before and after every durable step of a participant and of a home group. The crashed machine loses
-//! all unsynced data and stays off until all faults end. Scripts can also record the groups' responses.
+//! The crash steps cover the moments before and after every durable step of a participant or home group. The crashed
+//! machine loses all unsynced data and stays off until all faults end. Scripts can also record the groups' responses.
 
 use super::group_calls::Owner;
 use super::rows::name_of_operation;
@@ -12,20 +12,20 @@ use crate::sim::world::{SimulationEvent, World};
 use fulcrum_shard_node::event::{Event, Output, RequestId};
 use fulcrum_types::{Answer, GroupId, GroupRequest, NodeId, Operation, TransactionAnswer};
 
-/// The primary crashes just before this step of a request.
+/// The processing step of a request. The primary crashes just before this step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashStep {
-    /// The request is written to the log. The machine has only received it.
+    /// Crash before the request is written to the log. The machine has only received it.
     Ordered,
-    /// The log entry leaves the machine.
+    /// Crash before the log entry leaves the machine.
     Sent,
-    /// The entry is committed. It was sent to the backups, which may keep it.
+    /// Crash before the entry is committed. The primary has sent it to the backups, which may keep it.
     Committed,
-    /// The response leaves the machine.
+    /// Crash before the response leaves the machine.
     Answered,
 }
 
-/// A fault of a request.
+/// A fault to inject into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestFault {
     /// The primary crashes.
@@ -34,7 +34,7 @@ pub enum RequestFault {
     Late(Time),
 }
 
-/// A fault of the next request with this name that reaches the primary of this group.
+/// A fault to inject into the next request named `operation` that reaches the primary of `group`.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannedFault {
     /// The group.
@@ -45,7 +45,7 @@ pub struct PlannedFault {
     pub mishap: RequestFault,
 }
 
-/// A group's response to a caller that waits for it.
+/// A recorded response of a group to a waiting caller.
 #[derive(Clone, Debug)]
 pub struct ObservedResponse {
     /// The caller.
@@ -65,7 +65,7 @@ pub struct FaultSchedule {
     pub in_store: Vec<PlannedFault>,
     /// The groups' responses. `None` disables recording.
     pub reported: Option<Vec<ObservedResponse>>,
-    /// Machines that crash when this request reaches this step.
+    /// Pending crashes: the machine, the request, and the step before which the machine crashes.
     doomed: Vec<(NodeId, RequestId, CrashStep)>,
 }
 

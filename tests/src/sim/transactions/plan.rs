@@ -34,14 +34,14 @@ pub struct TransactionPlan {
     pub doubled: u32,
     /// Percentage of commits with an id that another transaction also uses.
     pub reused: u32,
-    /// Percentage of commits that are sent again after their client was answered.
+    /// Percentage of commits that are resent after the client has received the response.
     pub repeated: u32,
     /// Percentage of operations on one key without a coordinator.
     pub plain: u32,
     /// Whether backups run at the same time.
     pub backups: bool,
-    /// How long ago the clients' ids were issued. Some are close to the maximum transaction age, so that attempts
-    /// become too old in flight.
+    /// The possible ages of new transaction ids. Some are close to the maximum transaction age, so that attempts exceed
+    /// that age while in flight.
     pub issued_before_ms: Vec<u64>,
 }
 
@@ -57,7 +57,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     };
     let mut plan = Plan::of(seed, nodes_only);
     if plan.profile == Profile::BeyondBound {
-        // If clock rates exceed the limit, leases guarantee nothing, and linearizable reads depend on them.
+        // If clock rates exceed the drift limit, leases guarantee nothing. Linearizable reads depend on leases, so use
+        // another profile.
         let profile = Profile::Swarm;
         plan = Plan::of(seed, PlanOptions { profile, ..nodes_only });
     }
@@ -69,10 +70,10 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         .flat_map(|keyspace| groups(&plan.map, keyspace, keys))
         .collect();
     plan.load.processes = 0;
-    // No regression seed matches this condition.
+    // No regression seed matches this condition, so those seeds still reproduce their bugs.
     plan.coalesces_writes = seed % 7 == 6;
     plan.safety = rng.range(3, 6) * SEC;
-    // No regression seed matches this condition.
+    // No regression seed matches this condition, so those seeds still reproduce their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
     plan.transactions = Some(TransactionPlan {
         backups,
@@ -84,7 +85,7 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
 fn first_mode(seed: u64, choice: Option<Mode>) -> Mode {
     match (choice, seed % 9) {
         (Some(mode), _) if !mode.may_lose_writes() => mode,
-        // No regression seed matches these conditions.
+        // No regression seed matches these conditions, so those seeds still reproduce their bugs.
         (None, 3) => Mode::Raft,
         (None, 7) => Mode::Paxos,
         _ => Mode::Sync,

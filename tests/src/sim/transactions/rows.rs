@@ -1,13 +1,13 @@
-//! Counts the crash points that a run has covered, by row of the table in `docs/transactions.md`.
-//! The row depends on the step that a transaction had reached when its coordinator or a primary crashed. The groups'
-//! records determine this step, not the state of the crashed process.
+//! Counts the crash points that a run has covered, by row of the table in `docs/transactions.md`. The row depends on
+//! the step that a transaction had reached when its coordinator or a primary crashed. The step is derived from the
+//! groups' records rather than from the state of the crashed process.
 
 use crate::sim::world::World;
 use fulcrum_two_phase::{Effect, Input, Shape};
 use fulcrum_types::{GroupId, NodeId, Operation, Participant, TransactionId, TransactionOperation, Verdict};
 use std::collections::BTreeSet;
 
-/// What an incarnation of a coordinator has done for a transaction over several groups.
+/// The progress of a multi-group transaction in one incarnation of a coordinator.
 #[derive(Clone, Debug)]
 pub struct CommitProgress {
     home: Participant,
@@ -19,7 +19,8 @@ pub struct CommitProgress {
     request: fulcrum_two_phase::RequestId,
 }
 
-/// The rows of the table. The report prints all of them, including those that never occurred.
+/// The crash points, one for each row of the table in `docs/transactions.md`. The report prints all of them, including
+/// those that the run never reached.
 pub const ROWS: [&str; 19] = [
     "C1 before any prepare",
     "C2 some prepares sent",
@@ -107,7 +108,7 @@ impl World {
         }
     }
 
-    /// Counts the rows for a coordinator that is about to crash.
+    /// Counts the crash points of the transactions of a coordinator that is about to crash.
     pub(super) fn note_rows_of_coordinator(&mut self, number: usize) {
         let rows: Vec<_> = self.transactions.coordinators[number]
             .follows
@@ -143,7 +144,8 @@ impl World {
         }
     }
 
-    /// Counts the rows for a node that is about to crash: the steps of the transactions in the groups that it leads.
+    /// Counts the crash points for a node that is about to crash. These are the steps that transactions have reached in
+    /// the groups that the node leads.
     pub(in crate::sim) fn note_rows_of_node(&mut self, node: NodeId) {
         if self.transactions.coordinators.is_empty() {
             return;

@@ -14,7 +14,7 @@ use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError, TransactionId};
 
-/// First attempt number of calls without an awaited response.
+/// Lowest attempt number of background calls, for whose responses no client waits.
 pub(super) const FIRST_ASIDE: u64 = 1 << 40;
 /// Maximum time from the response to a commit until a duplicate of the commit is sent.
 const REPEATED_WITHIN: Time = 6 * SEC;
@@ -33,11 +33,11 @@ pub struct ScriptCall {
     until: Time,
 }
 
-/// A call without an awaited response.
+/// A background call. No client waits for its response.
 pub(super) enum UnawaitedCall {
     /// A repeated commit. Its response must not contradict the first one.
     Repeat(TransactionId),
-    /// Another transaction with an id that was used twice.
+    /// A second transaction that reuses the id of another transaction.
     Twin(ReusedId),
     /// A call of a script, which prints the response.
     Story,
@@ -66,7 +66,7 @@ impl World {
         self.grant(number, wish);
     }
 
-    /// Lets a client run a job instead of a random one.
+    /// Starts the given job on a client, instead of a random job.
     pub fn have(&mut self, number: usize, job: Job) {
         let now = self.now;
         let (clients, workload) = (&mut self.transactions.clients, &self.transactions.workload);
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// Sends a commit and disconnects the client. In half of the cases, the coordinator notices this later.
+    /// Sends a commit and disconnects the client. In half of the cases, the coordinator later notices the disconnect.
     fn vanish(&mut self, number: usize, want: CoordinatorRequest) {
         self.record.reached("client disconnected during a commit");
         let attempt = self.client(number).attempt();
@@ -217,7 +217,7 @@ impl World {
         self.plan_step(self.now + rest, TransactionSimEvent::Begin(number));
     }
 
-    /// Sends a commit to a coordinator without a client that waits for the response.
+    /// Sends a commit to a coordinator in the background. No client waits for the response.
     fn call_aside(&mut self, number: usize, commit: Box<CommitRequest>, at: Time, aside: UnawaitedCall) {
         self.transactions.last_aside += 1;
         let attempt = FIRST_ASIDE + self.transactions.last_aside;
@@ -334,7 +334,7 @@ impl World {
         }
     }
 
-    /// Sends a call to a random coordinator and returns its number.
+    /// Sends a call to a random coordinator and returns the number of that coordinator.
     fn call(&mut self, number: usize, call: Call) -> usize {
         let coordinators = self.transactions.coordinators.len();
         let to = self.client(number).pick(coordinators);

@@ -1,4 +1,5 @@
-//! Errors of clients: they use an id for two transactions, and repeat a commit after its response.
+//! Simulates client misbehaviour: using one id for two transactions, and resending a commit after its response has
+//! arrived.
 
 use super::clients::Client;
 use super::jobs::require;
@@ -47,7 +48,7 @@ impl Client {
         });
     }
 
-    /// Returns the second transaction of an id if it must still be sent.
+    /// Takes the second transaction with a reused id, if it has not been sent yet.
     pub fn take_twin(&mut self) -> Option<ReusedId> {
         self.twin.take()
     }

@@ -1,5 +1,5 @@
-//! The keys that clients of transactions use, and their calls to coordinators. The keys hold lists and the accounts of
-//! a bank.
+//! The keys that transaction clients use, and the clients' calls to coordinators. The keys hold lists and bank
+//! accounts.
 
 use crate::sim::plan::Plan;
 use bytes::Bytes;
@@ -44,9 +44,9 @@ pub enum CoordinatorRequest {
     LookUp {
         /// The transaction.
         id: TransactionId,
-        /// Groups that may be its home group.
+        /// Candidates for the transaction's home group.
         places: Vec<Participant>,
-        /// Aborts the transaction with this cause unless it is decided.
+        /// If set, an undecided transaction is aborted with this cause.
         settle: Option<AbortCause>,
     },
     /// The connection of this attempt was closed.

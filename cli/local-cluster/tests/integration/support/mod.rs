@@ -140,7 +140,7 @@ impl Transactions {
         Ok(answer.into_inner().try_into().unwrap())
     }
 
-    /// Reads values from one moment.
+    /// Reads a consistent snapshot of the keys.
     pub async fn consistent(&self, keys: &[NamedKey]) -> Vec<Observed> {
         let read = TransactionRead {
             id: attempt(),
@@ -151,7 +151,7 @@ impl Transactions {
         self.read(read).await.unwrap().observed
     }
 
-    /// Reads values for a transaction. They may be from different moments.
+    /// Reads values for a transaction. They need not form a consistent snapshot.
     pub async fn observe(&self, id: TransactionId, keys: &[NamedKey]) -> Vec<Observed> {
         let read = TransactionRead {
             id,
@@ -167,8 +167,8 @@ impl Transactions {
         Ok(answer.into_inner().try_into().unwrap())
     }
 
-    /// Aborts a transaction unless it is decided. Like the client library, it takes the first written key from the
-    /// commit itself.
+    /// Aborts a transaction unless it is already decided. Like the client library, this method takes `first_written`
+    /// from the commit request.
     pub async fn settle(&self, commit: &CommitRequest) -> Result<OutcomeResponse, RequestError> {
         let first = commit.writes.first().map(|write| InKeyspace {
             keyspace: write.keyspace.clone(),
@@ -278,9 +278,8 @@ impl World {
         }
     }
 
-    /// Waits until all replicas of all groups are in sync.
-    /// Tests that crash several nodes call it in between. If a group's last in-sync replica crashes, the group has no
-    /// primary until that replica returns.
+    /// Waits until all replicas of all groups are in sync. Tests call this between node crashes. If a group's last
+    /// in-sync replica crashes, the group has no primary until that replica returns.
     pub async fn in_sync(&self) {
         let began = SystemClock.now().mono;
         loop {

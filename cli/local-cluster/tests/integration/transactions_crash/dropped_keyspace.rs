@@ -85,7 +85,7 @@ async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_grou
         let (keys, others) = across(&world, &map, name);
         let (request, home) = (write_all(&keys), world.group_of(&map, &keys[0]));
         assert!(die(&cluster_view, &request, 2, LastCall::Unsent).await);
-        // Longer than participants wait before they ask the home group.
+        // Sleep until the participants have timed out and asked the home group for the outcome.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let list = world.transactions.list(ListInDoubt::default()).await.unwrap();
         assert_eq!(list.transactions.len(), 2, "no group knows the outcome: {list:?}");
@@ -101,7 +101,7 @@ async fn an_operator_can_end_transactions_after_a_forced_drop_of_their_home_grou
 async fn another_router_finishes_a_drop() {
     let world = World::new().await;
     let store = world.cluster.store();
-    // The state that a crashed router leaves.
+    // Simulates a router that crashed after it began to drop the keyspace.
     let (id, _) = store.begin_drop("accounts").await.unwrap();
     let began = Instant::now();
     while store.load_map().await.unwrap().keyspace(id).is_some() {

@@ -1,4 +1,4 @@
-//! Tests with repairs that die between two writes, nodes that are down during a repair, and processes that trust the
+//! Tests with repairs that crash between two writes, nodes that are down during a repair, and processes that trust the
 //! restored store.
 
 use super::*;
@@ -6,7 +6,8 @@ use crate::metadata::{LeaseId, TxnOutcome, WatchStream};
 use async_trait::async_trait;
 use std::sync::Mutex;
 
-/// A store that applies a limited number of transactions. A test can also replace it, like a restore.
+/// A fault-injecting store that applies only a limited number of transactions. A test can also replace the underlying
+/// store to simulate a restore.
 struct Faulty {
     store: Mutex<EmbeddedMetadata>,
     writes: Mutex<usize>,
@@ -91,7 +92,7 @@ async fn a_repair_that_dies_after_any_write_can_be_repeated() {
     let swapped = node.take_over("late", 5, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
     let before = node.group("late").await;
-    // The store's revision stays raised after an interrupted attempt, so about 20 attempts are sufficient.
+    // Each interrupted attempt leaves the store's revision higher, so about 20 attempts complete the repair.
     for writes in 0..100 {
         let dying = GuardedMetadata::new(Faulty::new(&metadata, writes), &cluster());
         match dying.repair(false).await {

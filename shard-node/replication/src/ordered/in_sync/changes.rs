@@ -1,7 +1,8 @@
 //! Configuration changes in flight: compare-and-swaps without a known result (rule 2).
 //!
 //! One attempt is in flight at a time. An attempt with an unknown outcome can still succeed until the configuration has
-//! a newer version. Until then, commit and lease also count the members of its in-sync set.
+//! a newer version. Until then, commits and leases also require acknowledgements from the members of the proposed
+//! in-sync set.
 
 use crate::contract::CasId;
 use fulcrum_types::{GroupConfiguration, Mono};
@@ -84,8 +85,8 @@ impl Changes {
         self.in_flight.take_if(|a| a.id == id);
     }
 
-    /// Treats the attempt in flight as unknown if it has had no answer for `after`. A later answer then only reports
-    /// the configuration.
+    /// Marks the outcome of the attempt in flight as unknown once `after` has elapsed without a response. A later
+    /// response then only updates the known configuration.
     pub(in crate::ordered) fn expire(&mut self, now: Mono, after: Duration) -> bool {
         match &self.in_flight {
             Some(attempt) if now.since(attempt.since) >= after => {

@@ -3,7 +3,7 @@
 //!
 //! A member of the in-sync set campaigns when it has received no heartbeat for its election timeout. Members with a
 //! higher rank wait longer. Before it campaigns, a candidate asks the other members for the extent of their logs. In
-//! `async`, the most advanced member that is reachable and able to lead goes first.
+//! `async`, the candidate defers to any reachable, eligible member with a more advanced log.
 //!
 //! A replica also campaigns in these cases:
 //!
@@ -20,9 +20,9 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, Mono, Node
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How many times a candidate lets other members campaign first. The candidate defers if they have a longer log or a
-/// better clock, or if it reaches too few peers. At this limit it campaigns anyway, because the others seem unable to
-/// take over.
+/// Maximum number of times a candidate lets other members campaign first. The candidate defers if another member has a
+/// longer log or a better clock, or if the candidate reaches too few peers. At this limit it campaigns anyway, because
+/// the other members seem unable to take over.
 const MAX_DEFERRALS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +68,8 @@ impl OrderedReplica {
         if self.is_voting() && !matches!(reason, CampaignReason::NewGroup | CampaignReason::Forced) {
             return self.campaign_for_votes(now, effects);
         }
-        // The proposal depends on the hard state: on the data id, on a forced start, and on the replica that it
-        // deposes. A crash must not lose that state, so wait until it is durable.
+        // The proposal depends on the hard state: the data id, any forced start, and the primary that the proposal
+        // deposes. A crash must not lose the hard state, so wait until it is durable.
         if !self.changes.may_try(now.mono) || self.disk.after_hard_state().is_some() {
             return;
         }
@@ -114,7 +114,7 @@ impl OrderedReplica {
         (place + size - first) % size
     }
 
-    /// Whether this replica may campaign now. Asks the other members for their logs first.
+    /// Whether this replica may campaign now. First probes the other members for the extent of their logs.
     fn is_my_turn(&mut self, now: Now, reason: CampaignReason, effects: &mut Vec<Effect>) -> bool {
         let restarted = reason == CampaignReason::Restarted;
         let rank = if restarted { 0 } else { self.rank() };
@@ -133,7 +133,8 @@ impl OrderedReplica {
             return false;
         };
         let followers = probing.replies.iter().filter(|(_, reply)| reply.healthy);
-        // A restarted primary does not know yet which peers it can reach, and it keeps all members in the in-sync set.
+        // A restarted primary need not reach a minimum number of peers. It does not know yet which peers are reachable,
+        // and it keeps all members in the in-sync set.
         let in_reach = restarted || 1 + followers.clone().count() >= self.enough_members();
         let all_answered = in_reach && rivals.iter().all(|n| probing.replies.contains_key(n));
         if !all_answered && now.mono.since(probing.since) < self.answer_timeout() {
@@ -148,7 +149,7 @@ impl OrderedReplica {
         self.backup.campaign.reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
         self.backup.campaign.probing = None;
         if defers {
-            // If another member has a longer log, reset the count so that the next probe uses the full timeout. That
+            // If another member has a longer log, reset `deferrals` so that the next probe uses the full timeout. That
             // member may be restarting.
             let deferrals = self.backup.campaign.deferrals.saturating_add(1);
             self.backup.campaign.deferrals = if may_lack { 0 } else { deferrals };
@@ -166,8 +167,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Whether a member of the in-sync set has a longer log than this replica, and nothing has confirmed this replica's
-    /// log since its start. The missing entries may have been acknowledged, so the replica must not campaign.
+    /// Whether a member of the in-sync set has a longer log than this replica, and this replica's log has not been
+    /// `confirmed` since the restart. The missing entries may have been acknowledged, so the replica must not campaign.
     fn may_lack_acknowledged(&self, probing: &Probing) -> bool {
         let own = advanced(self.log.last());
         let is_listed = |node: NodeId| {
@@ -188,7 +189,7 @@ impl OrderedReplica {
         replies.any(|reply| reply.eligible && is_better(reply))
     }
 
-    /// Asks all peers for the extent of their logs. The answers also show which peers this replica would reach as
+    /// Asks all peers for the extent of their logs. The responses also show which peers this replica could reach as
     /// primary.
     pub(in crate::ordered) fn probe_peers(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.backup.campaign.probing = Some(Probing {
@@ -217,7 +218,7 @@ impl OrderedReplica {
     }
 
     /// The other members that can campaign. For a restarted replica, this includes the configured primary, which may
-    /// have restarted as well. Only other members can show that this disk is an older copy.
+    /// have restarted as well. The replica needs their logs to detect whether its own disk is an older copy.
     fn rivals(&self) -> Vec<NodeId> {
         let c = &self.hard.configuration;
         let others = c.in_sync.iter().map(|m| m.node).filter(|n| *n != self.me.node);
@@ -261,8 +262,9 @@ impl OrderedReplica {
         self.compare_and_swap(now, proposal, effects);
     }
 
-    /// Whether the node stays in the in-sync set after the election. If too few members answered, the silent members
-    /// are removed, because commits would wait for them. Otherwise they stay, because they may return soon.
+    /// Whether the node stays in the in-sync set after the election. If too few members answered the probe, the silent
+    /// members are removed, because commits would wait for them. If enough members answered, the silent members stay,
+    /// because they may return soon.
     fn was_reached(&self, node: NodeId) -> bool {
         let reached = &self.backup.campaign.reached;
         node == self.me.node || reached.as_ref().is_none_or(|reached| reached.contains(&node))

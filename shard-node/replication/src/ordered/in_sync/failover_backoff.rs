@@ -1,8 +1,8 @@
-//! Minimum time between two failovers of a group. It prevents failovers from causing each other.
+//! Minimum time between two failovers of a group. It prevents cascading failovers.
 //!
-//! A primary can be slow because it has just taken over or because the machine is overloaded. That must not cause the
-//! next failover at once. A replica that campaigns because the primary is silent therefore waits until a pause since
-//! the last failover has passed. A failover within twice the current pause doubles the pause.
+//! A primary can be slow because it has just taken over or because the machine is overloaded. That must not trigger
+//! another failover immediately. After a failover, replicas therefore wait for a pause before they campaign against a
+//! silent primary. A failover within twice the current pause doubles the pause.
 //!
 //! The wait ends early if the primary cannot return, because its node has no lease at the metadata store or because it
 //! has lost its data. Safety does not depend on these pauses. It depends only on promises and compare-and-swap.
@@ -12,7 +12,7 @@ use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{Epoch, GroupConfiguration, Mono, NodeId, Now};
 use std::time::Duration;
 
-/// Keeps the shift within range. Pauses reach their maximum earlier.
+/// Caps the exponent so that the bit shift cannot overflow. Pauses reach `failover_pause_max` before this cap.
 const MAX_DOUBLINGS: u32 = 16;
 
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub(in crate::ordered) struct FailoverBackoff {
     /// Number of failovers in close succession, including the last one.
     streak: u32,
     last: Mono,
-    /// An epoch and its primary, which is known to have no lease.
+    /// An epoch and its primary, if that primary has restarted or its node has no lease at the metadata store.
     gone: Option<(Epoch, NodeId)>,
     next_ask: Mono,
 }
@@ -34,7 +34,7 @@ impl FailoverBackoff {
         grown.min(options.failover_pause_max)
     }
 
-    /// Whether the pause after the last failover, plus one `grace`, is not over yet. Other replicas cannot take over
+    /// Whether less than the pause plus one `grace` has passed since the last failover. Other replicas cannot take over
     /// during the pause, and need up to one `grace` afterwards.
     pub(in crate::ordered) fn is_pausing(&self, now: Mono, options: &Options) -> bool {
         let pause = self.pause(options);
@@ -66,8 +66,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the configured primary no longer leads its epoch. Its probe for the logs of other replicas shows
-    /// that it has restarted.
+    /// Records that the configured primary no longer leads its epoch. A probe from that primary shows that it has
+    /// restarted.
     pub(in crate::ordered) fn note_deposed(&mut self, from: NodeId, header: Header) {
         if header.epoch == self.hard.configuration.epoch {
             self.on_lease_gone(from);

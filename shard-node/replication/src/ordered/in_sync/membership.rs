@@ -10,7 +10,7 @@
 //! - Its node is about to stop.
 //!
 //! The primary adds a learner that has persisted all committed entries in this epoch. Commits wait for the learner as
-//! soon as the change is proposed. Under load, a learner that is slower than the members is always a little behind. In
+//! soon as the change is proposed. Under load, a learner that is slower than the members would never quite catch up. In
 //! `sync`, commits therefore wait briefly for a learner that has almost caught up.
 
 use crate::contract::Effect;
@@ -19,7 +19,7 @@ use crate::ordered::progress::{Flow, PeerProgress};
 use fulcrum_types::{GroupConfiguration, Index, Member, Mode, Mono, Now};
 use std::time::Duration;
 
-/// How many times the log limit for a learner can double.
+/// Maximum number of times that the log size limit for a catching-up learner doubles.
 const MAX_DOUBLINGS: u32 = 4;
 
 /// Limits within which a member stays in the in-sync set.
@@ -27,7 +27,8 @@ const MAX_DOUBLINGS: u32 = 4;
 struct Tolerance {
     /// How long the member may be silent or make no progress.
     silence: Duration,
-    /// Whether writes need every member. If so, a member stays even if it is slow or about to stop.
+    /// Whether the group would fall below `min_in_sync` without its slow or stopping members. If so, these members stay
+    /// in the set.
     every_member: bool,
 }
 
@@ -65,20 +66,20 @@ impl OrderedReplica {
         self.compare_and_swap(now, proposal, effects);
     }
 
-    /// Minimum number of members that a primary expects to reach. With fewer, its own links may be broken, so it gives
-    /// the other members time to take over.
+    /// Minimum number of members that a primary expects to reach, including itself. If it reaches fewer, its own links
+    /// may be broken, so it gives the other members time to take over.
     pub(in crate::ordered) fn enough_members(&self) -> usize {
         self.options.min_in_sync.max(2)
     }
 
     /// How long members may be silent before the primary removes them, if only `left` members would remain.
     ///
-    /// Removed members cannot take over. If clients cannot reach this primary, the group would then be unavailable
-    /// until the fault ends. So the primary first gives the others time to take over:
+    /// Removed members cannot take over. If clients cannot reach this primary either, the group would then be
+    /// unavailable until the fault ends. The primary therefore first gives the silent members time to take over:
     ///
-    /// - If it can accept writes without them, it waits one additional `grace`.
+    /// - If the primary can accept writes without the silent members, it waits one additional `grace`.
     /// - Otherwise, removing them would only restore reads, so the primary waits two additional `grace` periods. It
-    ///   waits longer if the others must still wait because of a recent failover.
+    ///   waits longer while the pause after a recent failover prevents them from taking over.
     fn tolerance_when_short(&self, now: Mono, left: usize) -> Tolerance {
         let options = &self.options;
         let writes_stop = left < options.min_in_sync;
@@ -128,7 +129,8 @@ impl OrderedReplica {
                 .awaited
                 .is_none_or(|since| now.since(since) > self.options.lag_after);
             let outside = !c.in_sync.iter().any(|m| m.node == peer.node) && c.replicas.contains(&peer.node);
-            // A voter stays in the set while it catches up.
+            // A voter stays in the in-sync set while it catches up, so only its persisted index shows that it has
+            // recovered.
             let is_recovered = if is_voting { peer.persisted >= commit } else { !outside };
             if is_recovered {
                 peer.transfers = 0;
@@ -189,8 +191,8 @@ impl OrderedReplica {
     pub(in crate::ordered) fn joins(&self, now: Mono, peer: &PeerProgress) -> bool {
         let Some(primary) = &self.primary else { return false };
         // Commits wait for every backup only in `sync`. In the other modes, a learner under load never holds all
-        // committed entries, so it only needs a small lag, this epoch's no-op and the entries that mode rule 4
-        // protects.
+        // committed entries. It may join once its lag is small and it holds this epoch's no-op and the entries that
+        // mode rule 4 protects.
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,
@@ -206,8 +208,8 @@ impl OrderedReplica {
         (near && kept && peer.persisted >= holds && welcome) || early
     }
 
-    /// Whether fewer than `min_in_sync` members answer. Writes then need the replicas that were removed because they
-    /// were slow.
+    /// Whether fewer than `min_in_sync` members are responsive. Writes then need the replicas that were removed for
+    /// being slow.
     fn needs_slow_replicas(&self, now: Mono) -> bool {
         let peers = self.primary.iter().flat_map(|p| p.peers.values());
         let answers = |p: &&PeerProgress| now.since(p.heard) <= self.options.silent_after;
@@ -257,7 +259,7 @@ impl OrderedReplica {
     }
 
     /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
-    /// every voter. Silent voters, and those that lag too far, therefore do not count and get a snapshot later.
+    /// every voter. This function therefore ignores voters that are silent or lag too far. They get a snapshot later.
     pub(in crate::ordered) fn held_by_all(&self, now: Mono) -> Index {
         let Some(primary) = &self.primary else {
             return Index::ZERO;
@@ -274,8 +276,8 @@ impl OrderedReplica {
         peers.fold(own.min(self.commit), |held, peer| held.min(peer.persisted))
     }
 
-    /// Highest index up to which the primary may compact its log. Members of the in-sync set need the later entries,
-    /// and so do learners that receive a snapshot, within a limit.
+    /// Highest index up to which the primary may compact its log. The primary keeps the entries that members of the
+    /// in-sync set need. Up to a size limit, it also keeps the entries that learners need after their snapshot.
     ///
     /// If a learner still cannot catch up after a transfer, the limit for the next transfer doubles. The learner
     /// eventually catches up, unless writes arrive faster than it can persist them.

@@ -1,11 +1,11 @@
-//! Primary election by votes, after Raft (Ongaro's thesis, sections 3.4, 6.4.1 and 9.6).
+//! Primary election by votes, based on Raft (Ongaro's thesis, sections 3.4, 6.4.1 and 9.6).
 //!
-//! 1. *Pre-vote.* A voter that has received no heartbeat for its election timeout asks the other voters whether they would
-//!    vote for it ([`Body::Probe`]). This changes nothing.
-//! 2. *Vote.* If a majority would, the candidate votes for itself in a new epoch and asks for votes
+//! 1. *Pre-vote.* A voter that has received no heartbeat for its election timeout asks the other voters whether they
+//!    would vote for it ([`Body::Probe`]). A pre-vote begins no epoch and casts no vote.
+//! 2. *Vote.* If a majority grants the pre-vote, the candidate votes for itself in a new epoch and asks for votes
 //!    ([`Body::RequestVote`]).
-//! 3. *Victory.* With the votes of a majority, the candidate writes a new configuration with itself as primary, and leads
-//!    once that is durable.
+//! 3. *Election.* With the votes of a majority, the candidate writes a new configuration with itself as primary. It
+//!    leads once that configuration is durable.
 //!
 //! A voter that acknowledged a heartbeat has promised not to vote for `grace`. Each majority that could elect a new
 //! primary therefore includes a voter whose promise protects the old primary's lease.
@@ -17,7 +17,8 @@ use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, LogPosition, Member, Mono, NodeId, Now};
 use std::time::Duration;
 
-/// A restarted voter is cautious for this many `grace` periods. See [`OrderedReplica::may_have_reverted`].
+/// For this many `grace` periods after a restart, a voter checks the other voters' logs before it votes. See
+/// [`OrderedReplica::may_have_reverted`].
 const CAUTIOUS_GRACES: u32 = 4;
 
 /// A voter whose disk can be an older copy skips this many epochs. See [`OrderedReplica::skip_forgotten_epochs`].
@@ -36,8 +37,8 @@ pub(in crate::ordered) struct Election {
 }
 
 impl OrderedReplica {
-    /// Processes the messages of elections. They are accepted in any epoch and do not start a new epoch by themselves
-    /// (voting rule 2). Returns whether the message was one of them.
+    /// Processes election messages. They are accepted in any epoch and do not start a new epoch by themselves (voting
+    /// rule 2). Returns whether `message` was an election message.
     pub(in crate::ordered) fn receive_election(
         &mut self,
         now: Now,
@@ -78,8 +79,8 @@ impl OrderedReplica {
     pub(in crate::ordered) fn campaign_for_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
         if c.primary == Some(self.me.node) && c.epoch == self.hard.epoch && self.marked == c.epoch {
-            // This replica has won the epoch and leads once the win is durable. A late answer to a probe must not start
-            // another election.
+            // This replica has won the election and leads once the new configuration is durable. A late answer to a
+            // probe must not start another election.
             return;
         }
         let waits = now.mono < self.backup.election_timeout_until;
@@ -121,9 +122,9 @@ impl OrderedReplica {
         wins.then_some(probing.newest_epoch)
     }
 
-    /// How long an election may take before another candidate begins the next one. Doubles with each epoch that has begun
-    /// without a known primary, up to 8 times. Otherwise, candidates with slow links or disks would interrupt each other
-    /// forever. Skipped epochs do not count.
+    /// How long an election may take before another candidate begins the next one. The timeout doubles with each epoch
+    /// that has begun without a known primary, up to 8 times `retry_after`. Without this backoff, candidates with slow
+    /// links or disks would interrupt each other forever. Skipped epochs do not count.
     fn election_time(&self) -> Duration {
         let failed = self.hard.epoch.0.saturating_sub(self.hard.configuration.epoch.0);
         self.options.retry_after * (1 << (failed % FORGOTTEN_EPOCHS).min(3))
@@ -140,7 +141,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Votes for itself in the epoch after `newest`, and asks the other voters for their votes.
+    /// Casts this replica's own vote in the epoch after `newest`, and asks the other voters for their votes.
     fn begin_election(&mut self, now: Now, newest: Epoch, effects: &mut Vec<Effect>) {
         let given_up_at = self.backup.campaign.given_up_at;
         self.skip_forgotten_epochs(now, self.log.last(), effects);
@@ -255,7 +256,8 @@ impl OrderedReplica {
             self.backup.campaign.triggered_by_peer = true;
         }
         if !self.confirmed && now.mono >= self.backup.campaign.next_search {
-            // Try to start the group here. `search` normally does that, but `ask_for_extents` postpones it.
+            // `search` normally tries to start the group after a disk reversion. `ask_for_extents` below postpones
+            // `search`, so try to start the group here.
             self.start_after_reversion(now, effects);
             self.ask_for_extents(now, effects);
         }
@@ -315,8 +317,8 @@ impl OrderedReplica {
     /// Whether this replica may lack entries that it once acknowledged, and the candidate lacks them as well.
     ///
     /// After a restart, the disk can be an older copy. This replica must then not help a candidate with a short log to
-    /// win. It compares the candidate's log with those of all other voters. If they do not answer, or cannot lead
-    /// themselves, it stops waiting after four `grace` periods.
+    /// win. It compares the candidate's log with those of all other voters. If those voters do not answer or cannot
+    /// lead, this replica stops waiting after four `grace` periods.
     fn may_have_reverted(&self, now: Now, candidate: LogPosition) -> bool {
         now.mono.since(self.started.mono) < self.options.grace * CAUTIOUS_GRACES && self.is_in_doubt(candidate)
     }
@@ -333,11 +335,11 @@ impl OrderedReplica {
         })
     }
 
-    /// Skips far ahead in epochs before this replica takes part in an election. This applies only if its disk may be an
-    /// older copy and it has not learned the newest epoch from the metadata store.
+    /// Skips `FORGOTTEN_EPOCHS` epochs before this replica takes part in an election. The replica does so only if its
+    /// disk may be an older copy and it has not learned the newest epoch from the metadata store.
     ///
-    /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election began one of
-    /// them again, two different entries could have the same position, and no replica would notice.
+    /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election reused one of
+    /// these epochs, two different entries could have the same position, and no replica would notice.
     fn skip_forgotten_epochs(&mut self, now: Now, candidate: LogPosition, effects: &mut Vec<Effect>) {
         if self.record.is_none() && self.is_in_doubt(candidate) {
             self.confirmed = true;

@@ -1,17 +1,17 @@
 //! Fetching entries after an election in `paxos`.
 //!
-//! A voter also votes for a candidate with a shorter log, if it can supply what the candidate lacks. In terms of Paxos,
-//! [`Body::RequestVote`] is the prepare and [`Body::Vote`] is the promise, which names the end of the voter's log. Before
-//! the winner leads, it takes the most advanced log of its voters, durably (voting rule 7).
+//! A voter also votes for a candidate with a shorter log, if it can supply what the candidate lacks. In Paxos terms,
+//! [`Body::RequestVote`] is the prepare and [`Body::Vote`] is the promise, which names the end of the voter's log.
+//! Before the winner leads, it fetches and persists the most advanced log among its voters (voting rule 7).
 //!
 //! If the voter has compacted the missing entries, it sends a snapshot first. A snapshot takes much longer than an
 //! election. The voter therefore supports such a candidate only after the group has had no primary for three `grace`
 //! periods.
 //!
-//! The most advanced `(epoch, index)` is enough, although entries keep their epoch. A committed entry of epoch *e* is held
-//! by a majority, so one of the winner's voters holds it. If the chosen log ends in *e* as well, both are parts of the
-//! only log of that epoch, and the longer one contains the shorter. If the chosen log ends in a later epoch, the primary
-//! of that epoch held the entry before its own no-op.
+//! Choosing the log with the highest `(epoch, index)` is safe, although fetched entries keep their original epoch. A
+//! majority holds a committed entry of epoch *e*, so one of the winner's voters holds it. If the chosen log also ends
+//! in *e*, it and that voter's log are prefixes of the same primary's log, so the chosen log contains the entry. If the
+//! chosen log ends in a later epoch, the primary of that epoch held the entry before its own no-op.
 
 use crate::contract::{Effect, Header};
 use crate::ordered::backup::makes_sense;
@@ -21,7 +21,8 @@ use crate::ordered::core::OrderedReplica;
 use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
 
-/// A candidate that needs a snapshot gets votes this many `grace` periods after the last promise to a primary has ended.
+/// A voter waits this many `grace` periods after its last promise has ended before it votes for a candidate that needs
+/// a snapshot.
 const GRACES_BEFORE_SNAPSHOT: u32 = 2;
 
 impl OrderedReplica {
@@ -75,8 +76,9 @@ impl OrderedReplica {
             .votes
             .iter()
             .filter(|(_, last)| advanced(*last) > advanced(own));
-        // A voter that has begun to send a snapshot comes first, because it repeats lost chunks only on request.
-        // Afterwards it must not come first, or entries of two voters could replace each other forever.
+        // Prefer a voter whose snapshot transfer is in progress, because that voter resends lost chunks only on
+        // request. The preference must end with the transfer, or the entries of two voters could replace each other
+        // forever.
         let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
         let sending = incomplete.map(|incoming| incoming.source.0);
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {
@@ -117,7 +119,7 @@ impl OrderedReplica {
         self.envelope(now).send(from, body, effects);
     }
 
-    /// Appends fetched entries. Each part extends the time of the election.
+    /// Appends fetched entries. Each batch extends the election timeout.
     pub(in crate::ordered) fn on_fetched(
         &mut self,
         now: Now,

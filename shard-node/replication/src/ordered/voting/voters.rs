@@ -41,9 +41,9 @@ impl OrderedReplica {
         self.change_voters(now, next, effects);
     }
 
-    /// Puts a configuration in force, followed by its barrier.
+    /// Adopts a new configuration and appends its barrier no-op.
     fn change_voters(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
-        // Set this first, so that no other change can begin while the replica adopts this one.
+        // Set the barrier first, so that no other change can begin while the replica adopts this configuration.
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index.next();
         }
@@ -80,7 +80,7 @@ impl OrderedReplica {
         let leaves = |m: &&Member| **m != self.me && (!replicas.contains(&m.node) || has_other_data(m));
         let answers =
             |m: &Member| *m == self.me || peers().any(|p| p.is(*m) && now.since(p.heard) <= self.options.heartbeat * 4);
-        // Remove silent voters first, because the others are needed for a majority.
+        // Remove silent voters first, because the responsive voters are needed for a majority.
         let removed = voters.iter().filter(leaves).min_by_key(|m| answers(m))?;
         let mut fewer: Vec<Member> = voters.iter().copied().filter(|m| m != removed).collect();
         if planted!(self, ReplaceInOneStep)
@@ -90,7 +90,7 @@ impl OrderedReplica {
             fewer.push(returned);
             fewer.sort_unstable();
         }
-        // Never remove a voter if the others could not commit the barrier.
+        // Never remove a voter if too few of the remaining voters are responsive to commit the barrier.
         let able = fewer.iter().filter(|m| answers(m)).count() * 2 > fewer.len();
         able.then_some(fewer)
     }

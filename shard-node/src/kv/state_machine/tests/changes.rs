@@ -236,7 +236,7 @@ fn replayed_changes_produce_the_state() {
                 .into_iter()
                 .map(|(key, found)| (key, (found.version.0, found.value, found.expires_at_ms)))
                 .collect();
-            // An expired value is invisible at once, but its change may come later.
+            // An expired value is invisible at once, but watches may receive the expiry with a later entry.
             let mut played = model.clone();
             played.retain(|_, (_, _, expires)| *expires == 0 || *expires > time);
             assert_eq!(played, seen, "seed {seed}: wrong state after entry {index}");

@@ -138,12 +138,12 @@ fn expired_keys_are_swept_faster_than_coalesced_writes_add_them() {
     for round in 0..20 {
         bench.coalesced(100_000 * round as u64, &writes(round));
     }
-    // The values of the last round, and the tombstones of the two rounds before.
+    // Only the values of the last round and the tombstones of the two previous rounds may remain.
     let left = bench.count(StateKind::Value);
     assert!(left <= 600, "{left} records are left");
 }
 
-/// Returns the result of a write without its version.
+/// Reduces the result of a write to (applied, key existed), without the version.
 fn became(result: Result<WriteOutcome, RequestError>) -> Result<(bool, bool), RequestError> {
     result.map(|outcome| match outcome {
         WriteOutcome::Applied { existed, .. } => (true, existed),

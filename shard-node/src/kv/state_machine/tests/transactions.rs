@@ -122,12 +122,12 @@ impl Bench {
         self.command(time, Command::Prepare { request, give_way })
     }
 
-    /// Prepares a part of a transaction with another home group.
+    /// Prepares a part of a transaction whose home group is another group.
     pub(super) fn prepare(&mut self, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
         self.prepare_with(T, prepare_at(id, elsewhere(), wanted), None)
     }
 
-    /// Sends the home group's prepare, after all others have prepared. It commits the transaction.
+    /// Applies the home group's prepare, which follows all other prepares and commits the transaction.
     fn prepare_home(&mut self, id: TransactionId, wanted: Wanted) -> ApplyOutcome {
         self.prepare_with(T, prepare_at(id, here(), wanted), None)
     }
@@ -196,7 +196,7 @@ impl Bench {
     }
 }
 
-/// Returns an abort of the transaction with this fingerprint, or of any with `None`.
+/// Returns an abort verdict for the transaction with fingerprint `of`. `None` matches any fingerprint.
 fn abort_of(of: Option<Fingerprint>) -> Verdict {
     Verdict::Abort {
         of,

@@ -1,8 +1,8 @@
-//! Decisions of the home group. The first record wins.
+//! Transaction decisions at the home group. The first recorded decision is final.
 //!
 //! The home group's own prepare comes last and records the commit. A coordinator or participant that gives up before
-//! that asks the home group to record an abort. Other groups record no decision, because their prepared transactions
-//! depend on the home group.
+//! this prepare asks the home group to record an abort. Other groups record no decision, because only the home group
+//! decides their prepared transactions.
 
 use super::record::{Committed, TransactionRecord};
 use super::table::TransactionEvent;
@@ -37,7 +37,8 @@ impl StateMachine {
             Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. }) | None => {}
         }
         let cause = match self.age(id, moment.time) {
-            // The transaction may have been committed and its record removed since. No other cause would be correct.
+            // The transaction may have committed, and its record may have been removed since. `Expired` is therefore
+            // the only correct cause.
             Age::Past => AbortCause::Expired,
             Age::Now | Age::Future => asked.cause,
         };

@@ -23,7 +23,8 @@ pub struct Intent {
     pub fingerprint: Fingerprint,
     /// The group that records the decision.
     pub home: Participant,
-    /// The state of the key if the transaction commits, as of the applied time.
+    /// The state that the key will have if the transaction commits, evaluated at the replicated time of the last
+    /// applied entry.
     pub becomes: Observed,
 }
 
@@ -162,7 +163,8 @@ impl StateMachine {
         })
     }
 
-    /// Returns what a transaction sees of a key. For a deleted key, that includes the version of the delete.
+    /// Returns a key's value and version, as a transaction reads them. For a deleted key, the version is that of the
+    /// delete.
     pub fn observe(&mut self, store: &Store, key: &Bytes) -> Result<Observed, StorageError> {
         let at = self.time();
         Ok(observed(self.read_record(store, key)?, at))

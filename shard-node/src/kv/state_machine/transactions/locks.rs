@@ -45,7 +45,7 @@ impl Locks {
         }
     }
 
-    /// Returns the transaction that may write the key.
+    /// Returns the transaction that holds the exclusive lock on the key.
     pub(in crate::kv::state_machine) fn writer(&self, key: &[u8]) -> Option<TransactionId> {
         match self.by_key.get(key)? {
             Lock::Exclusive(holder) => Some(*holder),

@@ -1,21 +1,22 @@
 //! Transactions as replicated state, for both participants and home groups.
 //!
 //! **Guarantees.** A group decides its answer to a transaction command when it applies the command. Every replica gives
-//! the same answer, also after a failover, a restart or a snapshot. No transaction is both committed and aborted. Only
-//! a decision releases a prepared transaction. Every command may be repeated at any time, and the recorded state
-//! answers it.
+//! the same answer, even after a failover, a restart or a snapshot. No transaction is both committed and aborted. Only
+//! a decision releases a prepared transaction. Every command may be retried at any time, and a retry is answered from
+//! the recorded state.
 //!
 //! **Protocol.** Each transaction has one [`record`] per group, which the commands change. `docs/transactions.md` lists
-//! all commands and states. A prepare takes all locks of its part or none ([`locks`]). It stores its writes as
-//! [`intents`]. When the commit is known, they become values. Their version is the index of the prepare.
+//! all commands and states. A prepare takes all locks of its part or none ([`locks`]), and stores its writes as
+//! [`intents`]. When the commit is known, the intents become values. Their version is the index of the prepare.
 //!
 //! A command that needs a locked key is *blocked*, or rejected if the holder of the lock is older. "Blocked" is never
 //! recorded. Old records are removed by the same age test that rejects late commands for them ([`sweep`]).
 //!
-//! Records and intents are stored under their own kinds, so snapshots and checksums include them. Memory has only what
-//! every command needs ([`table`]): prepared transactions, locks, and commits that are not resolved everywhere.
+//! Records and intents are stored under their own `StateKind`s, so snapshots and checksums include them. Only the data
+//! that every command needs is in memory ([`table`]): prepared transactions, locks, and commits that are not resolved
+//! everywhere.
 //!
-//! **Out of scope.** Lock waits, timeouts and requests to the home group belong to the primary (`node`). They are not
+//! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). They are not
 //! replicated.
 
 mod codec;
@@ -57,10 +58,11 @@ pub(super) struct Moment {
 /// Age of a transaction, compared with the group's replicated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Age {
-    /// It began longer ago than the maximum transaction age.
+    /// The transaction is older than the maximum transaction age.
     Past,
     Now,
-    /// Its begin time is ahead of the group by more than the largest allowed difference between groups.
+    /// The begin time is ahead of the group's replicated time by more than the largest allowed difference between
+    /// groups.
     Future,
 }
 
@@ -94,7 +96,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns the first time at which a transaction counts as past, in milliseconds.
+    /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
+    /// age.
     fn past_at(&self, id: TransactionId) -> u64 {
         id.begun_at_ms
             .saturating_add(self.limits.max_transaction_age_ms())
@@ -117,8 +120,8 @@ impl StateMachine {
         store.delete(Space::State, self.transaction_key(id));
     }
 
-    /// Returns what this group knows about a transaction, as of the applied position. `None` if it resolved the
-    /// transaction as a participant: only the home group knows the decision.
+    /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
+    /// resolved the transaction as a participant, because only the home group reports the decision.
     pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
         Ok(Some(match self.transaction(store, id)? {
             Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
@@ -148,8 +151,8 @@ impl StateMachine {
 
     /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.
     ///
-    /// The time of the last applied entry is enough to detect old transactions. It stands still in a group without
-    /// writes, however. To detect future ones, pass a current time.
+    /// The time of the last applied entry is enough to detect old transactions, but it does not advance in a group
+    /// without writes. To detect begin times in the future, pass the current time.
     #[must_use]
     pub fn out_of_time(&self, begun_at_ms: u64, now: ReplicatedTime) -> Option<super::ApplyRejection> {
         let id = TransactionId {
@@ -199,7 +202,7 @@ impl StateMachine {
         std::mem::take(&mut self.transactions.events)
     }
 
-    /// Whether [`StateMachine::take_events`] would return any.
+    /// Whether [`StateMachine::take_events`] would return any events.
     #[must_use]
     pub fn has_events(&self) -> bool {
         !self.transactions.events.is_empty()

@@ -34,7 +34,8 @@ pub(in crate::kv::state_machine) fn intent(
 ///
 /// The home group keeps the record of a commit while any participant may hold an intent. A missing record therefore
 /// means "not committed". After the maximum transaction age the result is [`CutVerdict::Expired`] instead. The
-/// participant's snapshot can then be older than this one, and the record may have been removed in between.
+/// participant's snapshot can be older than the home group's, and the record may have been removed between the two
+/// snapshots.
 pub(crate) fn verdicts(
     state: &impl Reader,
     group: GroupId,

@@ -23,7 +23,7 @@ impl StateMachine {
         self.transactions.locks = Default::default();
     }
 
-    /// Whether a bug evaluates a prepare although the transaction has this record.
+    /// Whether a planted bug ignores the existing record `known` and evaluates the prepare anyway.
     pub(super) fn ignores(&self, known: &TransactionRecord, request: &PrepareRequest) -> bool {
         match known {
             TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. }
@@ -38,7 +38,8 @@ impl StateMachine {
         }
     }
 
-    /// Changes a value that a commit writes, or keeps it for [`StateMachine::apply_again`].
+    /// Applies planted bugs to a value that a commit writes: alters its version, or saves it for
+    /// [`StateMachine::apply_again`].
     pub(super) fn plant_in_value(&mut self, moment: Moment, id: TransactionId, key: &Bytes, record: &mut ValueRecord) {
         if self.bugs.has(Bug::VersionOfTheResolve) {
             record.version = Version(moment.index.0);

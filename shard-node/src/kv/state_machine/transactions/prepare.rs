@@ -1,6 +1,6 @@
-//! Prepares. A transaction on one group is applied at once. In a transaction across groups, each participant takes its
-//! locks and keeps them until the decision. The home group prepares last, when all others are prepared. It takes no
-//! locks and commits immediately.
+//! Applies prepares and one-group transactions. A one-group transaction takes effect immediately. In a cross-group
+//! transaction, each participant takes its locks and keeps them until the decision. The home group prepares last, after
+//! all other participants. It takes no locks and commits immediately.
 //!
 //! The checks run in the order of the table in `docs/transactions.md`. The first one that fails determines the answer.
 
@@ -30,9 +30,9 @@ enum Judged {
 /// The keys that a request locks.
 #[derive(Clone, Debug, Default)]
 pub struct LockKeys {
-    /// Keys that it writes.
+    /// Keys that the request writes.
     pub exclusive: Vec<Bytes>,
-    /// Keys that it only reads or tests.
+    /// Keys that the request only reads or tests in a condition.
     pub shared: Vec<Bytes>,
 }
 
@@ -215,7 +215,8 @@ impl StateMachine {
         });
         let encoded = record.encode();
         self.put_transaction(store, request.id, encoded.clone());
-        // Use keys that share the memory of the record. The keys of the command may be slices of a large message.
+        // Decode the record again, so that the lock keys point into its buffer. The command's keys may be slices of a
+        // large message.
         if let TransactionRecord::Prepared(prepared) =
             TransactionRecord::decode(encoded).map_err(|e| crate::kv::state_machine::damaged("transaction", e))?
         {
@@ -228,8 +229,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Checks the keys against the locks. Without a rank, the request waits for every holder. With a rank, it waits
-    /// only for younger holders and is rejected otherwise.
+    /// Checks `keys` for lock conflicts. Without a `rank`, the request waits for any holder. With a `rank`, wait-die
+    /// applies: the request waits for younger holders and is rejected if a holder is older.
     fn judge(&self, keys: &LockKeys, rank: Option<(Priority, TransactionId)>) -> Judged {
         let locks = &self.transactions.locks;
         if locks.is_empty() {
@@ -269,7 +270,7 @@ impl StateMachine {
         ops.iter().find_map(first)
     }
 
-    /// Returns the first read or condition of a part that does not hold.
+    /// Checks the reads and conditions of a transaction part. Returns the abort cause for the first one that fails.
     fn objection(&mut self, store: &Store, moment: Moment, part: &Part) -> Result<Option<AbortCause>, StorageError> {
         let group = self.group;
         for (read, check) in (0..).zip(&part.reads) {

@@ -1,4 +1,4 @@
-//! Transaction records. Each group that a transaction touches has one for it.
+//! Transaction records. Each group that a transaction touches stores one record for that transaction.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_common::record::transaction::{
@@ -8,7 +8,7 @@ use fulcrum_common::record::transaction::{
 use fulcrum_common::record::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
 use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, Participant, Priority, Version};
 
-/// State of a transaction in this group. Only a home group has `Committed` and `Aborted`.
+/// State of a transaction in this group. `Committed` and `Aborted` occur only in the home group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TransactionRecord {
     /// Prepared. Its locks and intents stay until the decision is known.
@@ -32,7 +32,7 @@ pub(super) enum TransactionRecord {
 pub struct Prepared {
     /// Version of its writes: the index of the prepare.
     pub version: Version,
-    /// Decides which transaction waits for a lock and which one is aborted.
+    /// Priority for wait-die. It decides which transaction waits for a lock and which one is aborted.
     pub priority: Priority,
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
@@ -72,7 +72,7 @@ pub struct Committed {
 }
 
 impl Committed {
-    /// Returns the decision as it is sent to others.
+    /// Returns the `Decision` to send in responses.
     #[must_use]
     pub fn decision(&self) -> Decision {
         Decision::Committed {

@@ -1,5 +1,5 @@
-//! Resolves: participants apply the decision. They keep a marker of each transaction, so that a late prepare is
-//! rejected.
+//! Applies `Resolve` commands, which carry a transaction's decision to a participant. The participant keeps a marker of
+//! each transaction, so that it rejects a late prepare.
 
 use super::record::{Committed, TransactionRecord};
 use super::table::TransactionEvent;
@@ -50,7 +50,8 @@ impl StateMachine {
             (Some(TransactionRecord::Prepared(prepared)), Verdict::Abort { of, .. })
                 if of.is_some_and(|of| of != prepared.fingerprint) =>
             {
-                // Another transaction with this id was aborted. This one may be committed.
+                // The abort is for another transaction with the same id. The transaction prepared here may have
+                // committed.
                 Ok(Resolved::Nothing)
             }
             (Some(TransactionRecord::Prepared(_)), Verdict::Abort { cause, .. }) => {
@@ -79,7 +80,7 @@ impl StateMachine {
         }
     }
 
-    /// Drops a prepared transaction that can never commit.
+    /// Aborts a prepared transaction: releases its locks, deletes its intents and stores a marker.
     fn abort_prepared(
         &mut self,
         store: &mut Store,
@@ -94,7 +95,7 @@ impl StateMachine {
     }
 
     /// Stores a marker for an attempt that can never commit. Past the maximum transaction age no marker is needed,
-    /// because a prepare is then rejected by its age.
+    /// because a prepare is then rejected as too old.
     pub(super) fn mark(&mut self, store: &mut Store, moment: Moment, id: TransactionId, cause: AbortCause) {
         if self.age(id, moment.time) == Age::Past {
             return;

@@ -1,5 +1,5 @@
 //! Removes old transaction records. Their age is measured in the group's replicated time. Each log entry removes a
-//! bounded number.
+//! bounded number of records.
 
 use super::codec::{ID_BYTES, id_from_key, id_key};
 use super::record::{Committed, TransactionRecord};
@@ -32,8 +32,8 @@ impl StateMachine {
         self.schedule_transaction(store, self.outlived_at(id, committed.at_ms), id);
     }
 
-    /// Returns when the record of a resolved commit expires, in milliseconds. It is removed earlier if there are too
-    /// many.
+    /// Returns when the record of a resolved commit expires, in milliseconds. The record is removed earlier if the
+    /// number of records exceeds `Limits::decided`.
     fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
         let retained = decided_at_ms
             .saturating_add(self.limits.retention_ms())
@@ -87,7 +87,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Removes the oldest resolved commits above the limit, but only past the maximum transaction age.
+    /// Removes the oldest resolved commits while their number exceeds the limit. Only commits past the maximum
+    /// transaction age are removed.
     fn drop_surplus(&mut self, store: &mut Store, now: ReplicatedTime, most: usize) {
         for _ in 0..most {
             if self.transactions.decided.len() <= self.limits.decided {

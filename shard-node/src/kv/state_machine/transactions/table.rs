@@ -50,7 +50,7 @@ pub(in crate::kv::state_machine) struct Table {
     /// No record is due before this time.
     pub(super) next_due_ms: u64,
     pub(super) events: Vec<TransactionEvent>,
-    /// What commits have written, for a planted bug that writes it again.
+    /// The values that each commit wrote, kept for a planted bug that writes them again.
     pub(super) written: BTreeMap<TransactionId, Vec<(Bytes, ValueRecord)>>,
 }
 

@@ -1,4 +1,5 @@
-//! Cuts at a group with three replicas: each pins the state of the pause and releases it in time.
+//! Consistent cuts in a group with three replicas. Each replica must pin a snapshot at the pause and release it on
+//! time.
 
 use super::*;
 use crate::kv::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
@@ -167,14 +168,14 @@ fn a_replica_pins_a_limited_number_of_snapshots() {
         Err(full),
         "a new backup must not replace a pinned snapshot"
     );
-    // A pause of an earlier cut is applied again, but its state is not pinned.
+    // The group applies a repeated pause of an earlier cut, but does not pin a new snapshot for it.
     let again = world.pause(0);
     world.resume(0);
     assert_eq!(world.pinned(primary, 0, again), GONE);
     for (id, point) in (0..).zip(&points) {
         assert_eq!(world.pinned(primary, id, *point), rows(&[("a", "1")]));
     }
-    // New states can be pinned after one was released, and after the others have expired.
+    // A new snapshot can be pinned after one snapshot is released, and again after the remaining snapshots expire.
     world.step(primary, CutStep::End { id: CutId(1) });
     let point = world.pause(99);
     world.resume(99);

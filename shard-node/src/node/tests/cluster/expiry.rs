@@ -16,7 +16,7 @@ impl World {
         status.last.index
     }
 
-    /// Three replicas in sync, and the primary.
+    /// Returns a world with three in-sync replicas, and the id of the primary.
     fn in_sync_group(mode: Mode) -> (Self, NodeId) {
         let mut world = World::new(options(mode, Fsync::Always));
         let primary = world.primary();
@@ -120,7 +120,7 @@ fn a_primary_without_backups_proposes_at_most_one_expiry_entry() {
         world.crash(node);
     }
     world.pass(400);
-    // The primary is alone, and its lease ends before the value expires.
+    // The primary is the only running replica, and its lease ends before the value expires.
     world.pass(4_000);
     let log = world.last_of(primary);
     assert!(log.0 <= before.0 + 1, "the log grew from index {before} to {log}");

@@ -1,4 +1,4 @@
-//! Which nodes are ready while others restart.
+//! Tests node readiness while peers restart.
 
 use super::*;
 
@@ -77,7 +77,7 @@ fn a_node_without_contact_to_the_primary_is_not_ready() {
     world.until_in_sync(3);
     world.pass(500);
     let alone = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
-    // The node is partitioned while time passes and the others continue.
+    // Simulate a partition: remove the node from the world while the other two nodes keep running.
     let kept = world.nodes.remove(&alone).unwrap();
     world.until_in_sync(2);
     world.pass(5_000);

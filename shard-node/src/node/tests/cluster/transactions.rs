@@ -1,4 +1,5 @@
-//! Transactions at one group: lock conflicts, calls to other groups, and failovers. The tests play the other group.
+//! Transactions in one group: lock conflicts, calls to other groups, and failovers. The tests fake the responses of the
+//! other group.
 
 mod doubt;
 mod failovers;
@@ -16,7 +17,7 @@ fn elsewhere() -> Participant {
     Participant::new(KEYSPACE, 77)
 }
 
-/// A response of the other group.
+/// Builds a fake response from the other group.
 fn answer_of_other(answer: TransactionAnswer) -> Result<Answered, RequestError> {
     let receipt = Receipt {
         mode: Mode::Sync,
@@ -167,7 +168,7 @@ fn is_prepared(result: Result<Answered, RequestError>) -> bool {
 }
 
 impl World {
-    /// Three replicas in sync, and the primary.
+    /// Returns a world with three in-sync replicas, and the id of the primary.
     fn settled() -> (Self, NodeId) {
         let mut world = World::new(options(Mode::Sync, Fsync::Always));
         let primary = world.primary();
@@ -175,7 +176,8 @@ impl World {
         (world, primary)
     }
 
-    /// The id of a transaction that begins now. Among those of the same moment, a smaller `n` is older.
+    /// Returns the id of a transaction that begins now. If two transactions begin at the same time, the one with the
+    /// smaller `n` is older.
     fn id(&self, n: u64) -> TransactionId {
         TransactionId::new(at(self.ms).wall_ms, 1, n)
     }
@@ -211,7 +213,7 @@ impl World {
             .collect()
     }
 
-    /// Answers a call as the other group.
+    /// Answers a call with a fake response from the other group.
     fn other_answers(&mut self, node: NodeId, call: CallId, answer: TransactionAnswer) {
         let result = answer_of_other(answer);
         self.inbox.push_back((node, Event::Answered { call, result }));

@@ -122,7 +122,7 @@ fn a_waiting_poll_reports_a_write_at_once_and_an_empty_poll_proves_freshness() {
             .is_some_and(|bound| bound < Duration::from_secs(2))
     );
     assert_eq!(reported(answered), (vec![], reached));
-    // Alone, the backup cannot prove a bound. It must not answer that nothing has changed.
+    // With its peers down, the backup cannot prove a staleness bound. It must not answer that nothing has changed.
     for node in (1..=3).map(NodeId).filter(|node| *node != backup) {
         world.crash(node);
     }
@@ -150,7 +150,7 @@ fn a_watch_across_failovers_reports_each_write_exactly_once() {
                 if let Ok(answered) = world.ask(primary, write(vec![put("k", "v")])) {
                     acknowledged.push(written(&answered));
                 }
-                // The node may be behind, deposed or down. Then a later poll goes to another one.
+                // The chosen node may be behind, deposed or down. A later poll then tries another node.
                 let node = NodeId(1 + random.below(3));
                 if world.nodes.contains_key(&node) {
                     let _ = watch.step(&mut world, node, random.below(3) * 20);
@@ -158,7 +158,7 @@ fn a_watch_across_failovers_reports_each_write_exactly_once() {
             }
             let primary = world.primary();
             if random.below(2) == 0 {
-                // A write without a response. The backups may or may not receive it.
+                // The test does not wait for this write's response. The backups may or may not receive the write.
                 let id = RequestId(50_000 + world.ms);
                 let request = group_request(write(vec![put("k", "in doubt")]));
                 world.iterate(primary, Event::Request { id, request });

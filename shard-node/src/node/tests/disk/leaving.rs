@@ -1,4 +1,4 @@
-//! When the data of a group that has left this node is deleted.
+//! Tests when a node deletes the data of a group that is no longer placed on it.
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
     let disk = MemoryDisk::new();
     listed_incarnation(&disk);
     let mut bench = Bench::bare(disk);
-    // A slow member of the metadata store can return an old map first. It does not place the group here yet.
+    // A slow member of the metadata store can return an old map first. That map does not place the group here yet.
     bench.handle(0, elsewhere(4));
     for ms in 1..5 {
         bench.handle(ms, Event::Tick { disk_healthy: true });
@@ -132,7 +132,7 @@ fn an_older_map_is_ignored() {
     assert_eq!(bench.node.status().replicas, 1);
 }
 
-/// Runs an incarnation that leads epoch 1 of an `async` group, so that it may know lost writes.
+/// Runs an incarnation that leads epoch 1 of an `async` group, so that the replica may have lost writes to report.
 fn incarnation_that_led(disk: &MemoryDisk) -> HardState {
     let configuration = GroupConfiguration {
         version: ConfigVersion(5),
@@ -162,7 +162,7 @@ fn incarnation(disk: &MemoryDisk, mode: Mode, state: HardState) -> HardState {
     state
 }
 
-/// The same as [`elsewhere`] for a keyspace of another mode.
+/// Like [`elsewhere`], but for a keyspace with the given mode.
 fn replaced(mode: Mode, version: u64) -> Event {
     let mut map = map(options(mode, Fsync::Always));
     let info = NodeInfo::new("127.0.0.1:4");

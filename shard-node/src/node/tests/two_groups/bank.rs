@@ -1,5 +1,5 @@
-//! One node with two groups, a disk that can lose unsynced writes, and a metadata store that answers at once. Calls
-//! between the groups are delivered as requests.
+//! One node with two groups, a fake disk that can lose unsynced writes, and a fake metadata store that answers
+//! immediately. Calls between the groups are delivered as requests.
 
 use crate::event::{CallId, Event, Output, RequestId};
 use crate::node::tests::fake::at;
@@ -17,7 +17,7 @@ use std::time::Duration;
 const ME: NodeId = NodeId(1);
 pub(super) const ACCOUNTS: usize = 4;
 pub(super) const OPENING: i64 = 100;
-/// Marks requests that come from another group of the node.
+/// The bit that is set in the ids of requests from another group of the node.
 const ASKED: u64 = 1 << 40;
 
 pub(super) type Result<T> = std::result::Result<T, RequestError>;
@@ -37,7 +37,7 @@ pub(super) struct Bank {
     pub(super) sent: Vec<(Participant, TransactionOperation)>,
     /// The accounts. Each group has half of them.
     pub(super) accounts: Vec<(Bytes, Participant)>,
-    /// One key of each group that some transfers write without reading it.
+    /// One key per group. Some transfers write this key without reading it.
     pub(super) memos: BTreeMap<GroupId, Bytes>,
     #[cfg(feature = "planted-bugs")]
     pub(super) bug: Option<crate::bugs::Bug>,
@@ -257,7 +257,7 @@ impl Bank {
         [self.accounts[0].1, self.accounts[ACCOUNTS - 1].1]
     }
 
-    /// Reads all balances and validates the reads. Returns none if they are not from one moment.
+    /// Reads all balances and validates the reads. Returns `None` if the balances are not a consistent snapshot.
     pub(super) fn audit(&mut self, begun_at_ms: u64) -> Option<Vec<i64>> {
         let mut found = Vec::new();
         for group in self.groups() {

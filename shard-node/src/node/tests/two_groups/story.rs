@@ -72,7 +72,8 @@ impl Story {
         }
     }
 
-    /// Crashes the node in the middle of its work. Coordinators have seen all responses that it sent before.
+    /// Crashes the node in the middle of its work. The coordinators receive every response that the node sent before
+    /// the crash.
     fn crash(&mut self) {
         for _ in 0..self.below(12) {
             if let Some(event) = self.bank.inbox.pop_front() {

@@ -1,7 +1,8 @@
-//! Generates the compose file of a cluster. Each member has two containers: a machine and a process.
+//! Generates the compose file of a cluster. Each member has two containers: one simulates its machine, and one runs its
+//! process.
 //!
-//! The *machine* container only sleeps. It holds the name, the address, the network and, if requested, the small disk
-//! of the member. The member's own container joins the network of the machine, like containers of a pod. A fault of the
+//! The *machine* container only sleeps. It holds the member's name, address, network and, if requested, small disk. The
+//! process container joins the network namespace of the machine container, like containers in a pod. A fault of the
 //! process therefore does not affect the machine. If the process is killed, the address stays, and the kernel still
 //! answers. Blocked links stay blocked, and a full disk stays full.
 //!
@@ -14,7 +15,7 @@ use super::{METRICS_PORT, SERVICE_PORT, Setup};
 use serde_json::{Map, Value, json};
 use std::path::Path;
 
-/// Label on everything that belongs to a cluster. Its value is the cluster's directory. The lock in this directory
+/// Docker label on every resource of a cluster. Its value is the cluster's directory. The lock file in that directory
 /// shows whether the cluster is still in use.
 pub(super) const LABEL: &str = "fulcrum.chaos";
 pub(super) const DATA: &str = "/var/lib/fulcrum";

@@ -1,5 +1,5 @@
 //! Faults of node disks. The machine container mounts the disk, so the tool can fill and inspect the disk from there.
-//! To lose a disk, the volume is removed.
+//! To simulate the loss of a disk, the tool removes the volume.
 
 use super::composition::{DATA, container, machine, volume};
 use super::engine::DockerError;
@@ -7,9 +7,11 @@ use super::{Docker, Member};
 use anyhow::{Context, Result, bail};
 use fulcrum_types::NodeId;
 
-/// Fills the disk in pieces of decreasing size, down to single bytes. The last write of each size fails, as intended.
+/// Script that fills the disk in blocks of decreasing size, down to single bytes. The last write of each size fails, as
+/// intended.
 const FILL: &str = "for piece in 1M 4k 1; do dd if=/dev/zero of=filler bs=$piece oflag=append conv=notrunc status=none 2>/dev/null; done; true";
-/// A failed write can leave a partial file, so always remove it.
+/// Script that tests whether the disk accepts 1 MiB. It always removes its file, because a failed write can leave a
+/// partial file.
 const ATTEMPT: &str = "head -c 1048576 /dev/zero > filler.attempt; written=$?; rm -f filler.attempt; exit $written";
 const NO_ROOM: &str = "No space left on device";
 const IS_FILLED: &str = "test ! -e filler || echo filled";

@@ -1,7 +1,7 @@
 //! Runs Docker commands and reports their errors.
 //!
-//! Only the command line client and compose are used: the Docker plugin or docker-compose 1.29. Every call has a
-//! deadline, so that a hanging engine does not block the tool.
+//! The module uses only the `docker` command line client and compose, which is either the Docker plugin or
+//! docker-compose 1.29. Every call has a deadline, so that a hanging engine does not block the tool.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::process::Command;
 
-/// Creating or removing a whole cluster can take long on a loaded machine.
+/// Time limit for a Docker command. Creating or removing a whole cluster can be slow on a loaded machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(120);
 /// Prefix of local engine addresses. Without `DOCKER_HOST`, the engine is local.
 const LOCAL: &str = "unix://";
@@ -106,7 +106,7 @@ impl Engine {
         call(&self.compose[0], &words).await
     }
 
-    /// Checks that the engine has an image. `how` tells how to get it.
+    /// Checks that the engine has an image. `how` is the hint in the error that explains how to get the image.
     ///
     /// # Errors
     /// The image is missing.

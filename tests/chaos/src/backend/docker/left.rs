@@ -1,7 +1,7 @@
-//! Removes what killed runs of the tool have left in the Docker engine. Everything is found by its label.
+//! Removes the Docker resources that killed invocations of the chaos tool left behind. Finds them by their label.
 //!
-//! Blocked links, pauses and full disks exist only in the containers and volumes of a cluster, so they disappear with
-//! them. Clusters of running commands are not touched: their directory is locked.
+//! Blocked links, pauses and full disks exist only in a cluster's containers and volumes, so removing those also
+//! removes the faults. Clusters with a locked directory are skipped, because a running invocation still uses them.
 
 use super::super::process::folder;
 use super::composition::LABEL;
@@ -10,10 +10,11 @@ use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Removes all clusters that earlier runs of this tool have left.
+/// Removes all clusters that earlier invocations of this tool left behind.
 ///
 /// # Errors
-/// A removal fails, or something is still there afterwards. No new cluster may start beside the remains of an old one.
+/// A removal fails, or a resource still exists afterwards. A new cluster must not start while resources of an old one
+/// remain.
 pub async fn sweep(engine: &Engine) -> Result<()> {
     for owner in owners(engine).await? {
         if folder::is_alive(Path::new(&owner)) {

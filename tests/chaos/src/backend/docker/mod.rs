@@ -1,19 +1,20 @@
 //! Runs clusters in Docker containers, which compose creates.
 //!
-//! Each member has a container for its process and another one for its machine (`composition`). Processes can die while
-//! machines and their networks stay. The modules inject different faults:
+//! Each member has one container for its process and another for its machine (see `composition`). A process can
+//! therefore die while its machine and network keep running. The modules inject different faults:
 //!
 //! - `engine` sends signals, pauses and starts containers.
-//! - `network` blocks links inside the networks of the machines.
-//! - `disks` fills small disks, which are volumes in memory, and removes volumes to lose a disk.
+//! - `network` blocks links inside the network namespaces of the machines.
+//! - `disks` fills small disks, which are in-memory volumes, and removes volumes to simulate disk loss.
 //!
-//! The load runs in this process, outside the containers, and reaches routers by their addresses.
+//! The load generator runs in this process, outside the containers, and reaches routers by their addresses.
 //!
 //! The backend does not trust the reported container state alone. A paused member must not answer, a stopped one must
 //! refuse connections, and a resumed one must answer again.
 //!
-//! Everything carries a label with the directory of the command. A command removes what it has created. If it was
-//! killed, the next command removes the rest ([`left`]) before it starts a cluster.
+//! Every Docker resource carries a label with the cluster's directory. Each invocation of the chaos tool removes the
+//! resources that it created. If an invocation is killed, the next one removes the leftovers ([`left`]) before it
+//! starts a cluster.
 //!
 //! Delayed links are not supported. The kernel may lack `netem`, and the proxies of [`super::process`] identify senders
 //! by the processes of this machine.
@@ -82,7 +83,7 @@ pub fn offer() -> SupportedFaults {
     offered(network::can_partition())
 }
 
-/// Same as [`offer`], given whether links can be blocked.
+/// Like [`offer`], but the caller passes in whether this system can block links.
 pub(crate) fn offered(partitioned: Result<(), String>) -> SupportedFaults {
     let no_delay = "the kernel may lack netem, and proxies cannot identify processes in containers";
     SupportedFaults::new([
@@ -100,7 +101,7 @@ impl Docker {
     /// Creates the machines, the network, the volumes and the containers of the members. Does not start the members.
     ///
     /// # Errors
-    /// Something cannot be created. The error names it.
+    /// A resource cannot be created. The error names the resource.
     pub async fn new(engine: Engine, setup: Setup, folder: Folder) -> Result<Self> {
         engine
             .has_image(
@@ -125,7 +126,7 @@ impl Docker {
         match made.furnish().await {
             Ok(()) => Ok(made),
             Err(error) => {
-                // Return the original error. The next command removes what could not be removed here.
+                // Return the original error. The next invocation of the chaos tool removes any leftovers.
                 let _ = made.end().await;
                 Err(error)
             }
@@ -377,10 +378,10 @@ impl Backend for Docker {
     }
 }
 
-/// Removes the directories and containers that killed commands have left.
+/// Removes the directories and containers that killed invocations of the chaos tool left behind.
 ///
 /// # Errors
-/// Something could not be removed. No new cluster may start beside the remains of an old one.
+/// A resource could not be removed. A new cluster must not start while resources of an old one remain.
 pub async fn sweep(engine: &Engine, parent: &Path) -> Result<()> {
     left::sweep(engine).await?;
     folder::sweep(parent)

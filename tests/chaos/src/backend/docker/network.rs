@@ -1,8 +1,8 @@
 //! Blocks links between machines with packet filters, and tests links by sending packets.
 //!
-//! The filter in the receiver's network silently drops packets from the sender's address. It affects one direction of
-//! one pair, including established connections. The rules are only in the network namespace of a container. They
-//! disappear with the container, even if the chaos tool is killed.
+//! The filter in the receiver's network namespace silently drops packets from the sender's address. It affects one
+//! direction between one pair of members, including established connections. The rules exist only in the network
+//! namespace of a container. They disappear with the container, even if the chaos tool is killed.
 //!
 //! A link counts as blocked if no datagram arrives *and* no connection can be opened. It counts as open if a datagram
 //! arrives. A connection needs both directions, so it cannot show which direction is blocked.
@@ -24,7 +24,7 @@ const MARK: &str = "fulcrum-chaos";
 pub(super) struct MachineAddress {
     /// Address in the cluster's network.
     pub(super) address: String,
-    /// Process id of its container, which gives access to its network namespace.
+    /// Process id of the machine's container. It gives access to the container's network namespace.
     pub(super) pid: u32,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Network {
     places: BTreeMap<Member, MachineAddress>,
 }
 
-/// Checks whether links can be blocked here. Otherwise returns the reason.
+/// Checks whether this system can block links. The error gives the reason if it cannot.
 pub(super) fn can_partition() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("blocking links between containers needs root".to_owned());
@@ -141,7 +141,7 @@ impl Network {
     }
 }
 
-/// Returns the source addresses that rules of this tool drop.
+/// Returns the source addresses whose packets this tool's rules drop.
 fn sources(rules: &str) -> impl Iterator<Item = &str> {
     let ours = rules
         .lines()

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Time limit for a command. A command that takes longer hangs, for example because a machine is paused or the API
-/// server is down.
+/// Time limit for a command. A command that takes longer is considered hung, for example because a machine is paused or
+/// the API server is down.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
 /// Runs a command and returns its output. If it fails, the error contains its error output.

@@ -40,8 +40,8 @@ impl Volume {
     }
 }
 
-/// Returns the directory of a volume. Supports only directories on one machine: local volumes, and volumes of kind's
-/// provisioner.
+/// Returns the machine and directory of a volume. Supports only directories on one machine: local volumes, and volumes
+/// from the provisioner of `kind`.
 fn read(volume: &Value) -> Result<Volume> {
     let spec = &volume["spec"];
     let path = [&spec["local"]["path"], &spec["hostPath"]["path"]]

@@ -1,9 +1,10 @@
 //! Injects faults into a release of the Helm chart. The Kubernetes cluster must run on Docker containers, for example
 //! in kind or in the cluster of `tests/k8s/real`.
 //!
-//! The release must already be installed, and it stays installed. This backend finds its members (`pods`) and removes
-//! faults that a killed command has left. At the end, it removes its own faults. The load runs in this process, outside
-//! the Kubernetes cluster. It reaches each router by a port of the router's machine.
+//! The release must already be installed, and it stays installed. This backend finds the release's members (`pods`) and
+//! removes faults that a killed invocation of the chaos tool left behind. At the end, it removes its own faults. The
+//! load generator runs in this process, outside the Kubernetes cluster. It reaches each router through a port on the
+//! router's machine.
 //!
 //! | fault | how it is injected | how it is verified |
 //! | --- | --- | --- |
@@ -59,7 +60,7 @@ use tokio::process::Command;
 /// crashes.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Name of the failpoints file in a node's volume. The release's settings must contain the path below.
+/// Name of the failpoints file in a node's volume. The release's settings must contain `FAILPOINTS_PATH`.
 const FAILPOINTS: &str = "failpoints";
 const FAILPOINTS_PATH: &str = "/var/lib/fulcrum/failpoints";
 
@@ -113,10 +114,12 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Finds the release, removes faults that earlier commands have left, and creates the service for the load.
+    /// Finds the release, removes faults that earlier invocations left behind, and creates the Kubernetes service for
+    /// the load generator.
     ///
     /// # Errors
-    /// The release is missing or has another number of nodes, or its machines are not containers of this Docker engine.
+    /// The release is missing or has an unexpected number of nodes, or its machines are not containers of this Docker
+    /// engine.
     pub async fn new(setup: Setup) -> Result<Self> {
         let machines = machines::of(&setup.release).await?;
         let processes = ProcessControl::of(setup.release.clone());
@@ -167,7 +170,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Removes all faults that a command may have left. It is idempotent, and runs at the start and at the end.
+    /// Removes all faults that any invocation of the chaos tool may have left. It is idempotent, and runs at the start
+    /// and at the end.
     async fn heal_all(&mut self) -> Result<()> {
         for machine in self.machines.keys() {
             machines::heal(machine).await?;
@@ -219,7 +223,8 @@ impl Kubernetes {
         Volume::of(&self.release, claim).await
     }
 
-    /// The machine of a member. During a machine fault, the machine on which the member was when the fault started.
+    /// Returns the machine of a member. During a machine fault, returns the machine that hosted the member when the
+    /// fault started.
     async fn machine(&self, member: Member) -> Result<String> {
         if let Some(machine) = self.machine_of.get(&member) {
             return Ok(machine.clone());

@@ -1,13 +1,14 @@
 //! Blocks links between pods with packet filter rules on their machines.
 //!
-//! Pods are connected by routing, even on the same machine: kindnet and the cluster of `tests/k8s/real` create
+//! Traffic between pods is routed, even on the same machine, because kindnet and the cluster of `tests/k8s/real` create
 //! point-to-point links. All traffic between two pods therefore passes the FORWARD chain of both machines. To block a
-//! link, a rule is inserted at the start of both chains, before the rules that accept established connections. It
-//! affects one direction of one pair of addresses. A NetworkPolicy is not suitable, because some networks do not apply
-//! it to existing connections.
+//! link, the tool inserts a rule at the start of both chains, before the rules that accept established connections. The
+//! rule affects one direction of one pair of addresses. A `NetworkPolicy` is not suitable, because some networks do not
+//! apply it to existing connections.
 //!
-//! The rules carry a comment, so that the next command finds the rules that a killed command left behind. A replaced
-//! pod has another address. To restore a link, the recorded rules are removed, regardless of where the pods are now.
+//! The rules carry a comment, so that the next invocation of the chaos tool finds the rules that a killed invocation
+//! left behind. A replaced pod gets a new address. To restore a link, the tool therefore removes the rules that it
+//! recorded, regardless of where the pods are now.
 
 use super::super::process::datagrams::{self, PROBE_PORT};
 use super::super::{Link, Member, ObservedLink};
@@ -18,7 +19,8 @@ use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Time limit for a datagram. Starting the receiver takes long, because it needs Docker, a shell and a namespace.
+/// Time limit for a datagram to arrive. Starting the sender or receiver is slow, because the command runs through
+/// Docker, a shell and `nsenter`.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
 /// Path of this program on the machines.
 pub(super) const PROBE: &str = "/usr/local/bin/fulcrum-chaos";

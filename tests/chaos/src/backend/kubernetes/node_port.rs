@@ -1,5 +1,5 @@
-//! Gives the load access to the routers. A NodePort service opens the same port on each machine. Normally it leads only
-//! to the router on that machine. In scenarios that move routers, it leads to any router.
+//! Gives the load generator access to the routers. A `NodePort` service opens the same port on each machine. Normally
+//! the port forwards only to the router on that machine. In scenarios that move routers, it forwards to any router.
 
 use super::super::Member;
 use super::command::Release;
@@ -35,7 +35,7 @@ pub(super) async fn open(release: &Release, machines: &BTreeMap<String, String>,
     }
 }
 
-/// Creates the service so that every machine leads to any router. Returns the addresses of all machines.
+/// Creates the service so that every machine forwards to any router. Returns the addresses of all machines.
 pub(super) async fn open_to_any(release: &Release, machines: &BTreeMap<String, String>) -> Result<Vec<String>> {
     let port = make(release, "Cluster").await?;
     Ok(machines.values().map(|address| format!("{address}:{port}")).collect())

@@ -1,9 +1,8 @@
 //! Finds the pods of a release, assigns them to members, and finds their processes.
 //!
-//! The chart defines the pod names: `NAME-shard-node-0` is node 1. The machine's control groups show which process
-//! belongs to a pod. Every container runtime includes the pod's uid and the container's id in the names of these
-//! groups. The main process of a container has the process id 1 in its own namespace. This module therefore works with
-//! every container runtime.
+//! The chart defines the pod names: `NAME-shard-node-0` is node 1. The machine's cgroups show which process belongs to
+//! a pod. Every container runtime includes the pod's uid and the container's id in the cgroup names. The main process
+//! of a container has process id 1 in its own namespace. This module therefore works with every container runtime.
 
 use super::super::{Condition, Member};
 use super::command::{Release, inside};
@@ -205,7 +204,8 @@ fn first_of(said: &str) -> Result<Option<Process>> {
     Ok(Some(Process { pid, condition }))
 }
 
-/// Runs a command in the network of a pod. `$1` is the pod's uid, and the command follows.
+/// Script that runs a command in the network namespace of a pod. `$1` is the pod's uid, and the remaining arguments are
+/// the command.
 const IN_ITS_NETWORK: &str = r#"
 under=$(echo "$1" | tr - _)
 group=$(grep -ls -e "$1" -e "$under" /proc/[0-9]*/cgroup | head -n 1)
@@ -214,7 +214,7 @@ process=${group%/cgroup}
 shift
 exec nsenter --target "${process#/proc/}" --net "$@""#;
 
-/// The command prefix that runs a command in the network of a pod.
+/// Returns the command prefix that runs a command in the network namespace of a pod.
 pub(super) fn in_network(pod: &Pod) -> Result<Vec<String>> {
     let words = [
         "docker",
@@ -229,7 +229,8 @@ pub(super) fn in_network(pod: &Pod) -> Result<Vec<String>> {
     Ok(words.map(str::to_owned).to_vec())
 }
 
-/// Kills all processes of a pod with SIGKILL. It repeats this because the kubelet may restart a process in between.
+/// Script that kills all processes of a pod with SIGKILL. It makes three passes, because the kubelet may restart a
+/// process in the meantime.
 const KILL_ALL: &str = r#"
 under=$(echo "$1" | tr - _)
 for _ in 1 2 3; do
@@ -244,7 +245,7 @@ pub(super) async fn kill_all(pod: &Pod) -> Result<()> {
     inside(pod.machine()?, KILL_ALL, &[&pod.uid]).await.map(drop)
 }
 
-/// Returns the pod of a member that has exactly one.
+/// Returns the pod of a member. Fails unless the member has exactly one pod.
 pub(super) fn only(pods: &Pods, member: Member) -> Result<&Pod> {
     match pods.get(&member).map(Vec::as_slice) {
         Some([pod]) => Ok(pod),

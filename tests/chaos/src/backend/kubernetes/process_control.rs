@@ -1,8 +1,8 @@
 //! Kills and terminates pods, and prevents them from restarting until the scenario allows it.
 //!
-//! A StatefulSet immediately replaces a deleted pod, on the machine that has its volume. A taint on that machine keeps
-//! the new pod pending. It does not affect running pods. A router pod could be replaced on another machine, so only its
-//! process is killed. The kubelet then restarts the container in the same pod.
+//! A `StatefulSet` immediately replaces a deleted pod, on the machine that has the pod's volume. A taint on that
+//! machine keeps the new pod pending. The taint does not affect running pods. A router pod could be replaced on another
+//! machine, so the tool kills only its process. The kubelet then restarts the container in the same pod.
 
 use super::super::Member;
 use super::command::{Release, inside, output};
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Taint of machines on which a killed pod must not start yet.
 const TAINT: &str = "fulcrum-chaos";
 
-/// The members that this command has killed.
+/// Kills members and tracks those that must not restart yet.
 pub(super) struct ProcessControl {
     release: Release,
     /// The killed members, with the tainted machines on which their pods ran.
@@ -114,8 +114,8 @@ impl ProcessControl {
         Ok(())
     }
 
-    /// Whether all pods of a member are running. Deletes pods that wait because of repeated crashes, so that new ones
-    /// start immediately.
+    /// Whether all pods of a member are running. Deletes pods in crash loop backoff, so that their replacements start
+    /// immediately.
     pub(super) async fn have_started(&self, member: Member, wanted: usize) -> Result<bool> {
         let pods = pods_of(&self.release, member).await?;
         let mut running = 0;

@@ -21,7 +21,8 @@ const APART: Duration = Duration::from_millis(40);
 const HEARD_WITHIN: Duration = Duration::from_millis(400);
 const WORD: &[u8] = b"fulcrum chaos";
 
-/// Runs one end of a test. Returns 0 if a datagram was received or sent, or if a connection was made.
+/// Runs the sender or the receiver of a link test. Returns 0 if a datagram was received or sent, or if a connection was
+/// made.
 #[must_use]
 pub fn run(end: &Datagram) -> u8 {
     let done = match end {
@@ -39,7 +40,7 @@ pub(in crate::backend) async fn passage(from: &[String], to: &[String], at: &str
     passage_by(&own, from, to, at, HEARD_WITHIN).await
 }
 
-/// Same as [`passage`], with another path of this program and another time limit for the receiver.
+/// Same as [`passage`], but the caller chooses the path of the program and the receiver's time limit.
 pub(in crate::backend) async fn passage_by(
     program: &Path,
     from: &[String],
@@ -60,7 +61,7 @@ pub(in crate::backend) async fn passage_by(
     let (heard, said) = tokio::try_join!(hears.wait(), says.status())?;
     match (heard.code(), said.code()) {
         (Some(0), Some(0)) => Ok(ObservedLink::Open),
-        // If the sender's own system refuses to send, the link is blocked too.
+        // The link also counts as blocked if the sender's kernel refuses to send.
         (Some(0 | 1), Some(0 | 1)) => Ok(ObservedLink::Closed),
         // A test process could not enter its namespace, so the link is untested.
         _ => bail!("the link test to {at} failed: the receiver ended with {heard}, the sender with {said}"),

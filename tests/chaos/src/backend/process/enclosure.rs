@@ -1,17 +1,17 @@
-//! Isolates the whole command in Linux namespaces, so that it cannot leave anything behind.
+//! Isolates the whole chaos tool in Linux namespaces, so that it cannot leave anything behind.
 //!
-//! As root, the command starts itself again as the first process of new process, mount and network namespaces. When
-//! this process ends for any reason, the kernel kills all other processes in them. Mounts, links and routes then
+//! As root, the tool re-executes itself as the first process of new PID, mount and network namespaces. When that
+//! process ends for any reason, the kernel kills all other processes in the namespaces. Mounts, links and routes then
 //! disappear too. The tool changes nothing in the machine's own network. Names and addresses cannot conflict with those
 //! of the machine or of another run.
 //!
-//! Without root, or if the kernel does not allow this, the command runs without isolation and uses loopback.
+//! Without root, or if the kernel does not allow these namespaces, the tool runs without isolation and uses loopback.
 
 use anyhow::{Context, Result, bail};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// Environment variable that tells the inner command that it is isolated.
+/// Environment variable that tells the re-executed process that it runs inside the namespaces.
 const INSIDE: &str = "FULCRUM_CHAOS_ENCLOSED";
 const WALLS: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
@@ -44,7 +44,7 @@ pub fn refused() -> Option<String> {
     }
 }
 
-/// Replaces this process by the isolated command. Returns only if this fails.
+/// Re-executes this program inside new namespaces, replacing this process. Returns only on failure.
 ///
 /// # Errors
 /// The command could not be started.
@@ -59,7 +59,8 @@ pub fn enter() -> Result<std::convert::Infallible> {
     Err(failed).context("cannot start unshare")
 }
 
-/// Sets up the new namespaces: enables loopback and routing, and mounts a temporary directory for namespace names.
+/// Sets up the new namespaces: enables loopback and IP forwarding, and mounts a tmpfs on `/run/netns` for named network
+/// namespaces.
 ///
 /// # Errors
 /// The system does not allow a step.

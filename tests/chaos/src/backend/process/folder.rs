@@ -1,9 +1,10 @@
-//! Manages the directory of a cluster, with its data and logs, and cleans up after killed commands.
+//! Manages the directory of a cluster, with its data and logs, and cleans up after killed invocations of the chaos
+//! tool.
 //!
-//! A running command holds a lock on its directory. On loopback, the directory also contains a list of all started
-//! processes. An unlocked directory belongs to a command that has ended. The next command deletes it ([`sweep`]) and
-//! kills the listed processes that still run. It kills a process only if its id, start time and program match the list.
-//! In isolated namespaces, the kernel has already killed all processes.
+//! A running invocation holds a lock on its directory. On loopback, the directory also contains a list of all started
+//! processes. An unlocked directory belongs to an invocation that has ended. The next invocation deletes that directory
+//! ([`sweep`]) and kills the listed processes that still run. A process is killed only if its id, start time and
+//! program match the list. In isolated namespaces, the kernel has already killed all processes.
 
 use super::super::Member;
 use anyhow::{Context, Result};
@@ -19,7 +20,7 @@ const PREFIX: &str = "cluster-";
 const LEDGER: &str = "processes.json";
 const LOCK: &str = "lock";
 
-/// A process that the command has started.
+/// A process that the chaos tool has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StartedProcess {
     pid: i32,
@@ -112,13 +113,13 @@ impl Folder {
     }
 }
 
-/// Whether a running command uses this directory.
+/// Whether a running invocation of the chaos tool uses this directory.
 pub(in crate::backend) fn is_alive(folder: &Path) -> bool {
     let lock = File::open(folder.join(LOCK));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-/// Deletes the directories in `parent` that killed commands have left, and kills their remaining processes.
+/// Deletes the directories in `parent` that killed invocations left behind, and kills their remaining processes.
 ///
 /// # Errors
 /// A directory cannot be read or deleted.
@@ -157,7 +158,7 @@ fn ledger(folder: &Path) -> Result<Vec<StartedProcess>> {
     }
 }
 
-/// Creates a directory that no other command uses. A directory belongs to the command that holds its lock.
+/// Creates and locks a directory that no other invocation uses. The invocation that holds the lock owns the directory.
 fn fresh(parent: &Path) -> Result<(PathBuf, File)> {
     let mut number = 1_u32;
     loop {

@@ -25,7 +25,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 pub(super) struct Address {
     /// Address on which it listens.
     pub(super) listens: String,
-    /// Address to which others connect: the listen address, or the address of the member's proxy.
+    /// Address that other members and clients connect to: the listen address, or the address of the member's proxy.
     pub(super) serves: String,
     /// Address for health checks.
     pub(super) probed: String,
@@ -40,8 +40,8 @@ pub(super) struct Members {
     programs: PathBuf,
     etcd: PathBuf,
     folder: Folder,
-    /// Whether to record processes for later cleanup. Needed on loopback, where a killed command leaves its processes
-    /// running.
+    /// Whether to record processes for later cleanup. Needed on loopback, where members keep running if the chaos tool
+    /// is killed.
     keep_ledger: bool,
     children: BTreeMap<Member, Child>,
 }

@@ -1,13 +1,13 @@
 //! Runs clusters as processes on this machine.
 //!
-//! As root, each member has its own network namespace, and the namespace of this command routes between them
+//! As root, each member has its own network namespace, and the chaos tool's namespace routes between them
 //! (`namespaces`). A blocked link silently drops packets, like a broken switch. Without root, or for delayed links, all
-//! members are on loopback. Their traffic then goes through proxies in this process (`proxies`), which can hold it
-//! back.
+//! members are on loopback. Their traffic then goes through proxies in this process (`proxies`), which can block or
+//! delay it.
 //!
-//! No process outlives the command. As root, everything runs in namespaces that end with this process ([`enclosure`]).
-//! On loopback, the command kills its children when it ends. If it was killed itself, the next run finds the remaining
-//! processes in a list and kills them ([`folder`]).
+//! No member process outlives the chaos tool. As root, everything runs in namespaces that end with this process
+//! ([`enclosure`]). On loopback, the tool kills its children when it exits. If the tool itself is killed, its next
+//! invocation finds the remaining processes in a list and kills them ([`folder`]).
 
 pub mod datagrams;
 pub mod enclosure;
@@ -71,7 +71,7 @@ impl Processes {
     /// Creates the network and the small disks. Does not start the members.
     ///
     /// # Errors
-    /// Something cannot be created. The error names it.
+    /// A resource cannot be created. The error names the resource.
     pub async fn new(setup: Setup, folder: Folder) -> Result<Self> {
         let all: Vec<Member> = all(&setup);
         let network = match setup.links {

@@ -1,8 +1,9 @@
-//! Gives each member its own network namespace. The namespace of this command routes between them.
+//! Gives each member its own network namespace. The chaos tool's namespace routes between them.
 //!
-//! Each member has a separate network link to the router. To block traffic from one member to another, the router
-//! silently drops packets that arrive on the sender's link for the receiver's address. This affects one direction of
-//! one pair. To test a link, a datagram is sent from one namespace to the other.
+//! Each member has its own network interface to the routing namespace. To block a link, the routing namespace silently
+//! drops packets that arrive on the sender's interface and are addressed to the receiver. This affects one direction
+//! between one pair of members. To test a link, the tool sends a datagram from the sender's namespace to the
+//! receiver's.
 //!
 //! Source: ip-rule(8), action `blackhole`. A forwarded packet that matches such a rule is dropped without a response.
 
@@ -41,7 +42,8 @@ impl Namespaces {
             Ok::<_, anyhow::Error>(())
         };
         if let Err(error) = all.await {
-            // Remove what exists, so that the next cluster can use the same names. Return the original error.
+            // Remove the partly created network, so that the next cluster can use the same names. Return the original
+            // error.
             let _ = made.remove().await;
             return Err(error);
         }
@@ -76,7 +78,7 @@ impl Namespaces {
         }
         let mut ended = Ok(());
         for (member, number) in std::mem::take(&mut self.numbers) {
-            // Delete the link explicitly. The kernel would delete it with its namespace, but only later.
+            // Delete the network interface explicitly. The kernel would delete it with its namespace, but only later.
             let link = command("ip", &["link", "delete", &outside(number)]).await;
             let name = command("ip", &["netns", "delete", &member.to_string()]).await;
             ended = ended.and(link).and(name);
@@ -104,7 +106,8 @@ impl Namespaces {
         }
     }
 
-    /// The command prefix that runs a command in a member's namespace. It does not add a process.
+    /// The command prefix that runs a command in a member's namespace. `nsenter` executes the command in place, so
+    /// there is no wrapper process.
     pub(super) fn wrap(&self, member: Member) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net=/run/netns/{member}")]
     }

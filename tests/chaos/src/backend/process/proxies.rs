@@ -1,12 +1,13 @@
-//! Puts a proxy on loopback in front of each member. It identifies the sender of each connection and can block or delay
-//! its data.
+//! Puts a proxy on loopback in front of each member. The proxy identifies the sender of each connection and can block
+//! or delay the connection's data.
 //!
 //! The system's connection table shows which process holds the other end of a connection. Members therefore need no
 //! knowledge of proxies. Each direction of a connection is a separate link. A blocked link holds its data back, like a
 //! network that loses every packet and every retransmission. A restored link delivers this data, as retransmissions
 //! would. New connections over a blocked link hang. A delayed link forwards every byte after the delay.
 //!
-//! Not supported: hiding closed connections. When a member dies, its connected peers notice it.
+//! Not supported: hiding that a connection has closed. When a member dies, its connected peers see their connections
+//! close.
 
 use super::super::{Link, Member, ObservedLink};
 use super::members::Address;
@@ -24,12 +25,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Size of one read.
+/// Maximum size of a piece, which is the data of one socket read, in bytes.
 const PIECE: usize = 16 * 1024;
 /// Maximum number of pieces in flight, per connection and direction.
 const PIECES: usize = 64;
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// Observation time for a link. Members send data to each other more often than this.
+/// How long to watch a link for traffic. It is longer than the interval at which members send data to each other.
 const LISTEN_FOR: Duration = Duration::from_millis(400);
 
 /// How a link currently treats data.
@@ -39,7 +40,7 @@ struct LinkState {
     delay: Duration,
 }
 
-/// The control of a link, shared by its connections.
+/// The fault state and counters of a link, shared by its connections.
 struct LinkControl {
     state: watch::Sender<LinkState>,
     /// Number of forwarded bytes.
@@ -145,7 +146,7 @@ impl Proxies {
         self.gate(link).state.send_modify(|state| state.delay = by);
     }
 
-    /// Tests whether data passes a link. Members constantly send data to each other.
+    /// Tests whether data passes a link by watching existing traffic. Members constantly send data to each other.
     pub(super) async fn passage(&self, link: Link) -> Result<ObservedLink> {
         let gate = self.gate(link);
         let before = gate.passed.load(Ordering::SeqCst);
@@ -279,7 +280,8 @@ async fn pass(from: OwnedReadHalf, mut to: OwnedWriteHalf, gate: Option<Arc<Link
                 return;
             }
         }
-        // Tell the receiver that no more data follows. It may have closed the connection itself.
+        // Tell the receiver that no more data follows. Ignore errors, because the receiver may have closed the
+        // connection already.
         let _ = to.shutdown().await;
     };
     tokio::join!(reading, writing);
@@ -308,7 +310,7 @@ impl LinkControl {
     }
 }
 
-/// Returns the inode of the socket at the other end of a loopback connection, from the system's table.
+/// Looks up the inode of the socket at the other end of a loopback connection in `/proc/net/tcp`.
 fn inode_of(own: SocketAddr, peer: SocketAddr) -> Option<String> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let (own, peer) = (in_hex(own)?, in_hex(peer)?);
@@ -319,7 +321,7 @@ fn inode_of(own: SocketAddr, peer: SocketAddr) -> Option<String> {
     })
 }
 
-/// Formats an address as in this table, with the machine's byte order.
+/// Formats an address as in `/proc/net/tcp`, with the machine's byte order.
 fn in_hex(address: SocketAddr) -> Option<String> {
     let SocketAddr::V4(address) = address else { return None };
     let number = u32::from_ne_bytes(address.ip().octets());
@@ -357,7 +359,7 @@ mod tests {
         read.is_ok_and(|read| read.is_ok()) && heard == word
     }
 
-    /// Connects two members. This process plays both.
+    /// Connects two members through a proxy. The test process acts as both members.
     async fn connected() -> (Proxies, TcpStream, TcpStream) {
         let proxies = Proxies::make(&[Member::Etcd, NODE]).await.unwrap();
         proxies.set_process(Member::Etcd, i32::try_from(std::process::id()).unwrap());

@@ -64,7 +64,8 @@ fn lost_update() {
     assert_eq!(bench.get("x").unwrap().0, "11");
 }
 
-/// A transaction reads x before and y after another one commits changes to both. It must not commit.
+/// A transaction reads x before a second transaction commits changes to x and y, and reads y afterwards. The reader
+/// must not commit.
 #[test]
 fn read_skew() {
     let mut groups = [Bench::new(Limits::default()), Bench::new(Limits::default())];
@@ -93,7 +94,7 @@ fn write_skew() {
     let conflict = refused(AbortCause::Conflict { with: id(1) });
     assert_eq!(groups[0].prepare(id(2), part().read("x", 0)), conflict);
     assert_eq!(groups[1].prepare(id(2), part().put("y", "off")), conflict);
-    // The same in one group, where the first transaction commits before the second one starts.
+    // The same anomaly within one group, where the first transaction commits before the second one starts.
     let mut bench = Bench::new(Limits::default());
     assert_eq!(
         bench.transact(T, id(1), part().read("y", 0).put("x", "off")),
@@ -130,8 +131,8 @@ fn long_fork() {
     groups[0].write(T, None, put("x", "1"));
     assert_eq!(groups[0].prepare(id(1), part().read("x", 1)), prepared(2));
     assert_eq!(groups[1].prepare(id(1), part().read("y", 0)), prepared(1));
-    // y is written only after that. The second reader claims to have seen y = 1 and no x, which is no longer true for
-    // x.
+    // y can be written only after the first reader commits. The second reader claims to have seen y = 1 and no x, but x
+    // already exists.
     assert_eq!(groups[1].write(T, None, put("y", "1")), blocked(id(1)));
     groups.iter_mut().for_each(|group| {
         group.commit(id(1));

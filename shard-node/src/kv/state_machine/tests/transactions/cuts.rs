@@ -109,7 +109,7 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
 }
 
 /// The steps of two backups interleave. The group keeps only the record of the last cut. It must never confirm a pause
-/// that did not last, and late steps of one backup must not affect the other.
+/// that expired, and late steps of one backup must not affect the other.
 #[test]
 fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     const OTHER: CutId = CutId(71);
@@ -117,13 +117,13 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
     assert_eq!(bench.pause(T, OTHER), PAUSED_FOR_BACKUP);
-    // Later steps of the rejected backup must not end the other one's pause.
+    // Later steps of the rejected backup must not end the first backup's pause.
     assert_eq!(bench.resume(T, OTHER), LAPSED);
     assert_eq!(bench.command(T, end(OTHER)), DONE);
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.resume(T, CUT), paused(1, T));
-    // The first backup has resumed this group, but not yet all others. The second one may now pause it, which replaces
-    // the record of the first.
+    // The first backup has resumed this group, but not yet all other groups. The second backup may now pause this
+    // group, which replaces the first backup's record.
     assert_eq!(bench.pause(T, OTHER), paused(7, T));
     assert_eq!(
         bench.resume(T, CUT),
@@ -134,8 +134,8 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.pause(T, CUT), PAUSED_FOR_BACKUP);
     assert_eq!(bench.resume(T, OTHER), paused(7, T));
-    // A delayed `Pause` of the first backup starts a new pause at another log position. No `Resume` can be mistaken for
-    // that of its first pause.
+    // A delayed `Pause` of the first backup starts a new pause at another log position. The position in the `Resume`
+    // answer distinguishes this pause from the backup's first pause.
     assert_eq!(bench.pause(T + 1, CUT), paused(13, T + 1));
     assert_eq!(bench.resume(T + 1, OTHER), LAPSED);
     assert_eq!(bench.resume(T + 1, CUT), paused(13, T + 1));
@@ -223,8 +223,8 @@ fn a_home_group_reports_the_commits_in_its_snapshot() {
     let found = ask(&bench, &[id(1), id(2), id(3), id(4)]);
     let not = CutVerdict::NotCommitted;
     assert_eq!(found, [committed, not, not, not]);
-    // The commit is not resolved everywhere, so its record stays. Past the maximum age, nothing is known about a
-    // transaction without a record.
+    // Some participants have not resolved the commit, so its record stays. After the maximum transaction age, the
+    // outcome of a transaction without a record is unknown.
     bench.write(T + MAX_AGE + 10, None, put("c", "1"));
     assert_eq!(ask(&bench, &[id(1), id(4)]), [committed, CutVerdict::Expired]);
 }

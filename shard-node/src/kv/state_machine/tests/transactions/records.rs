@@ -1,11 +1,12 @@
-//! Lifetime of transaction records. Restarts, snapshots and repeated commands must not change them.
+//! Tests the lifetime of transaction records. Restarts, snapshots and repeated commands must not change the records.
 
 use super::*;
 use crate::storage::Reader;
 use fulcrum_types::TransactionState;
 
-/// The store can keep many deleted index entries for a while after a sweep. The next sweep must not scan them again. An
-/// extra entry with time 0 represents them and must stay.
+/// The store can keep many deleted index entries for a while after a sweep. The next sweep must not scan them again.
+/// The test inserts an index entry with time 0 to represent the deleted entries, and checks that the sweep does not
+/// touch it.
 #[test]
 fn a_sweep_does_not_scan_before_the_next_due_record() {
     let mut bench = Bench::new(Limits::default());
@@ -261,7 +262,7 @@ fn any_command(random: &mut Random, time: u64) -> Command {
     }
 }
 
-/// Returns the fingerprint of the transaction, that of another one with the same id, or `None`.
+/// Randomly returns the transaction's fingerprint, the fingerprint of another transaction with the same id, or `None`.
 fn any_fingerprint(random: &mut Random, id: TransactionId) -> Option<Fingerprint> {
     match random.below(4) {
         0 => None,
@@ -278,7 +279,7 @@ fn is_the_same_answer(first: &ApplyOutcome, again: &ApplyOutcome) -> bool {
         (O::Transaction(A::Resolved(_)), O::Transaction(A::Resolved(again))) => {
             again.iter().all(|resolved| *resolved != Resolved::Now)
         }
-        // The record has expired. The age of the transaction now rejects the command.
+        // The record has expired, so the command is now rejected because the transaction is too old.
         (O::Transaction(A::Vote(Vote::Refused(_) | Vote::Decided(Decision::Aborted(_)))), O::Rejected(error)) => {
             *error == ApplyRejection::OutcomeExpired
         }

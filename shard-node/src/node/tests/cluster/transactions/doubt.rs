@@ -1,4 +1,4 @@
-//! Silent coordinators: what participants and home groups do without them.
+//! Tests how participants and home groups finish transactions when the coordinator stops responding.
 
 use super::*;
 
@@ -125,7 +125,8 @@ fn a_commit_after_a_recorded_abort_fails() {
     assert_eq!(world.value(primary, "a"), None);
 }
 
-/// The home group waits for a lock after the other participant has prepared. An abort that is recorded meanwhile wins.
+/// The home group's prepare waits for a lock after the other participant has prepared. An abort recorded during that
+/// wait becomes the decision.
 #[test]
 fn an_abort_overtakes_a_commit_that_waits_for_a_lock() {
     let (mut world, primary) = World::settled();
@@ -246,7 +247,7 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
     let of = |home| calls.iter().filter(|(_, _, to, _)| *to == home).count();
     assert_eq!((of(elsewhere()), of(other)), (256, 1));
 
-    // When the home group answers again, the other transactions follow.
+    // When the home group answers again, the primary sends the calls for the queued transactions.
     let aborted = || TransactionAnswer::Decision(Decision::Aborted(AbortCause::Abandoned));
     for (node, call, _, _) in calls {
         world.other_answers(node, call, aborted());

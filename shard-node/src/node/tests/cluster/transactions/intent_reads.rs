@@ -73,7 +73,7 @@ fn a_committed_intent_is_read_before_it_is_resolved() {
     assert!(world.calls().is_empty());
 }
 
-/// Reports a decision while both backups are down, so that its entry is ordered and not applied.
+/// Delivers a decision while both backups are down, so that its entry is in the primary's log but not applied.
 fn decided_and_not_resolved(reported: impl FnOnce(TransactionId) -> Operation) -> (World, NodeId, TransactionId) {
     let (mut world, primary, id, _) = key_with_intent();
     let backups: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != primary).collect();

@@ -181,7 +181,8 @@ fn a_plain_write_is_not_starved_by_overlapping_readers() {
     ));
 }
 
-/// An older transaction can hold locks in other groups that a lock holder here waits for.
+/// A prepare that is older than all lock holders does not give way to a waiting write. The older transaction can hold
+/// locks in other groups, and a lock holder in this group may be waiting for those locks.
 #[test]
 fn a_transaction_older_than_the_lock_holders_is_not_aborted_for_a_plain_write() {
     let (mut world, primary) = World::settled();
@@ -211,7 +212,7 @@ fn a_rejected_prepare_passes_the_lock_to_the_next_waiter() {
         world.ask(primary, prepare(ids[3], part(&[], &[("a", "x")])))
     ));
     let old = world.begin(primary, prepare(ids[0], part(&[], &[("a", "old")])));
-    // Its read is invalidated while it waits, so it will be refused.
+    // This prepare's read is invalidated while it waits, so the prepare will be refused.
     let doomed = world.begin(primary, prepare(ids[1], part(&["b"], &[("a", "young")])));
     world.ask(primary, write(vec![put("b", "there")])).unwrap();
     assert!(world.is_waiting(old) && world.is_waiting(doomed));

@@ -1,4 +1,4 @@
-//! Scans and the first rows of watches that find intents.
+//! Scans and initial watch reads that encounter intents.
 
 use super::*;
 
@@ -52,7 +52,7 @@ fn scans_return_committed_intents_in_their_range() {
     assert_eq!(values(answered), [row("a=old"), row("a1=new")]);
 }
 
-/// The query for the rows at the beginning of a watch.
+/// Returns the read that fetches the initial rows of a watch.
 fn current() -> Operation {
     Operation::Read(ReadRequest {
         level: Level::Linearizable,
@@ -81,7 +81,7 @@ fn the_first_rows_of_a_watch_wait_until_a_committed_transaction_is_resolved() {
         .unwrap();
     let at = answered.receipt.position();
     assert_eq!(values(Ok(answered)), [Some("a=new".to_owned())]);
-    // The log contains no changes after these rows.
+    // The log contains no changes after the position at which these rows were read.
     let query = Query::Changes(ChangesQuery {
         after: Some(Cursor::behind(at)),
         selection: Selection::All,
