@@ -223,7 +223,7 @@ async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_bac
     assert!(
         refused
             .message()
-            .contains("its home group g3 of keyspace 'stock' had no primary"),
+            .contains("its home group, group g3 of keyspace 'stock', had no primary"),
         "{refused:?}"
     );
 }
