@@ -4,8 +4,8 @@
 #   docker compose -f deploy/compose.yaml -f deploy/compose.local.yaml up --detach --wait
 #
 # etcd is version 3.4 and Prometheus 2.42, as in Debian. Rotel replaces the OpenTelemetry collector. It writes traces to
-# its log, which keeps the last 20 MB. Grafana is left out, because neither registry has it. `--profile upstream` starts
-# it if its own image can be pulled.
+# its log, which keeps the last 20 MB. Grafana is left out, because neither Debian nor PyPI has it. `--profile upstream`
+# starts Grafana if its official image can be pulled.
 version: "3.9"
 
 services:

@@ -4,8 +4,8 @@
 #   docker compose -f deploy/compose.yaml -f deploy/compose.tls.yaml cp router-1:/etc/fulcrum/certs certs
 #   fulcrum --tls-ca certs/ca.pem --tls-cert certs/client.pem --tls-key certs/client.key status
 #
-# Use this only for development, because the key of the authority is stored beside the certificates. Metrics and etcd
-# stay unencrypted within the network of compose. compose.yaml therefore still sets --insecure-listen.
+# Use this only for development, because the key of the certificate authority is stored beside the certificates. Metrics
+# and etcd stay unencrypted within the compose network. compose.yaml therefore still sets --insecure-listen.
 version: "3.9"
 
 x-encrypted: &encrypted

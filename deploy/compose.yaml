@@ -93,7 +93,7 @@ services:
     image: ${OTEL_COLLECTOR_IMAGE:-otel/opentelemetry-collector:0.127.0}
     restart: unless-stopped
     command: [--config=/etc/otel/collector.yaml]
-    # For `fulcrum --trace http://127.0.0.1:4317` on this machine.
+    # Published so that `fulcrum --trace http://127.0.0.1:4317` works on this machine.
     ports: ["127.0.0.1:4317:4317"]
     volumes: ["./otel/collector.yaml:/etc/otel/collector.yaml:ro"]
 

@@ -202,7 +202,7 @@ pub fn value_from(text: &str, encoding: Encoding) -> Result<Bytes, CliError> {
         .map_err(|why| CliError::usage("invalid value on standard input", why))
 }
 
-/// The session file: one line of text that records what this session has seen.
+/// The session file. It stores the session token as one line of text.
 #[derive(Debug)]
 pub struct SessionFile {
     path: Option<PathBuf>,
@@ -218,7 +218,7 @@ impl SessionFile {
             });
         };
         let session = match std::fs::read_to_string(path) {
-            // `mktemp` creates an empty file.
+            // An empty file starts a new session, so that a file created by `mktemp` works.
             Ok(text) if text.is_empty() => Session::new(),
             Ok(text) => Session::import(&text).map_err(|why| {
                 let what = format!("cannot use the session file {}", path.display());
@@ -239,7 +239,7 @@ impl SessionFile {
         self.session.as_ref()
     }
 
-    /// Saves what the session has seen. The file is replaced atomically.
+    /// Writes the current session token to the session file. The file is replaced atomically.
     pub fn save(&self) -> Result<(), CliError> {
         let (Some(path), Some(session)) = (&self.path, &self.session) else {
             return Ok(());

@@ -61,9 +61,9 @@ pub struct CliError {
     pub code: String,
     /// What the command attempted.
     pub what: String,
-    /// Why it failed.
+    /// Why the command failed.
     pub why: String,
-    /// What to do about it, unless `why` already says so.
+    /// What the user should do about the failure. `None` if `why` already says so.
     pub remedy: Option<String>,
 }
 
@@ -79,23 +79,23 @@ impl CliError {
         }
     }
 
-    /// An invalid argument.
+    /// Creates the error for an invalid argument.
     pub fn usage(what: impl Into<String>, why: impl ToString) -> Self {
         Self::new(Exit::Usage, "USAGE", what, why)
     }
 
-    /// A file or the operating system reported an error.
+    /// Creates the error for a failed file operation or system call.
     pub fn file(what: impl Into<String>, why: impl ToString) -> Self {
         Self::new(Exit::Failed, "FILE", what, why)
     }
 
-    /// A service in this process could not start.
+    /// Creates the error for a service in this process that could not start.
     #[must_use]
     pub fn start(what: &str, error: &StartError) -> Self {
         Self::new(Exit::Failed, "START", what, error)
     }
 
-    /// A request to the cluster failed.
+    /// Creates the error for a failed request to the cluster.
     #[must_use]
     pub fn client(what: impl Into<String>, error: &Error) -> Self {
         let failure = Self::new(exit_of(error), error.code(), what, error);
@@ -105,8 +105,8 @@ impl CliError {
         }
     }
 
-    /// A request to change the cluster failed. If the outcome is unknown, the remedy suggests the command `shown_by`,
-    /// which shows whether the change was applied.
+    /// Creates the error for a failed request to change the cluster. If the outcome is unknown, the remedy suggests the
+    /// command `shown_by`, which shows whether the change was applied.
     #[must_use]
     pub fn change(what: impl Into<String>, error: &Error, shown_by: &str) -> Self {
         let failure = Self::client(what, error);
@@ -121,7 +121,7 @@ impl CliError {
         }
     }
 
-    /// Ctrl-C or SIGTERM stopped the command.
+    /// Creates the error for a command that Ctrl-C or SIGTERM stopped.
     pub fn interrupted(what: impl Into<String>, why: impl ToString) -> Self {
         Self::new(Exit::Interrupted, "INTERRUPTED", what, why)
     }

@@ -132,7 +132,7 @@ struct Batches {
 
 struct RecordSource {
     records: mpsc::Receiver<NumberedRecord>,
-    /// A record that was received but belongs to the next batch.
+    /// A record that was taken from the channel but held back for the next batch.
     held: Option<NumberedRecord>,
 }
 
@@ -284,8 +284,8 @@ fn sort_out(
 }
 
 fn worth_repeating(error: &Error) -> bool {
-    // For the errors excluded here, the client has already retried until its deadline, so another attempt is unlikely
-    // to help.
+    // Do not retry if the cluster is unreachable or the group lacks replicas or a majority. The client has already
+    // retried these errors until its deadline.
     !matches!(error, Error::Unreachable { .. })
         && !matches!(
             error.request_error(),

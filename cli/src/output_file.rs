@@ -16,7 +16,8 @@ const LINKS_MAX: u32 = 40;
 #[derive(Debug)]
 pub struct OutputFile {
     file: File,
-    /// Path of the unfinished file, and its final path. `None` if the target is written directly.
+    /// The path of the temporary file and the path that `finish` renames it to. `None` if the target is written
+    /// directly.
     unfinished: Option<(PathBuf, PathBuf)>,
 }
 

@@ -35,7 +35,7 @@ pub struct LostWrite {
 pub struct LostKey {
     /// The key.
     pub key: Bytes,
-    /// Last version that both histories have in common.
+    /// Last version that the lost history and the surviving history have in common.
     pub common: Version,
     /// Replicated time of the first lost entry, in milliseconds since the Unix epoch.
     pub since_ms: u64,
@@ -88,21 +88,21 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
 /// What a replay must do with a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplayAction {
-    /// Write this value, if the key is unchanged since the divergence.
+    /// Write this value, if the key is unchanged since the lost and the surviving history diverged.
     Put {
         /// The value.
         value: Bytes,
         /// Remaining time to live.
         ttl: Option<Duration>,
     },
-    /// Delete the key, if it is unchanged since the divergence.
+    /// Delete the key, if it is unchanged since the lost and the surviving history diverged.
     Delete,
     /// Do nothing. The key already has the value that the lost history would produce.
     Same,
-    /// Do nothing. The key was written after the divergence.
+    /// Do nothing. The key was written after the lost and the surviving history diverged.
     WrittenSince,
-    /// The key has no value, and it is unknown whether it was deleted since the divergence. Contains the action that
-    /// would otherwise apply.
+    /// The key has no value, and tombstones may have expired. A delete after the lost and the surviving history
+    /// diverged can therefore not be ruled out. Contains the action that would otherwise apply.
     Absent(Box<ReplayAction>),
 }
 
@@ -205,7 +205,8 @@ mod tests {
         })
     }
 
-    /// Creates a certificate with these lost entries. They follow the common position and are one second apart.
+    /// Creates a loss certificate with these lost entries. The entries follow index `COMMON`, the last surviving one,
+    /// and are one second apart.
     fn certificate(entries: Vec<(Option<IdempotencyKey>, Vec<WriteOp>)>) -> Certificate {
         let entry = |(number, (idempotency, writes)): (u64, (Option<IdempotencyKey>, Vec<WriteOp>))| LostEntry {
             position: position(COMMON + 1 + number),

@@ -17,7 +17,7 @@ async fn main() -> Result<(), Error> {
     let begun = Instant::now();
     let mut pending = Vec::with_capacity(WRITES);
     for n in 0..WRITES {
-        // Waits only while the pipeline is full. The responses arrive later.
+        // `submit` waits only while the pipeline is full. It returns a future for the response, which is awaited below.
         pending.push(
             readings
                 .put(format!("reading:{n:05}"), "21.5")

@@ -35,7 +35,7 @@ pub struct KeyspaceInfo {
     pub id: KeyspaceId,
     /// Name of the keyspace.
     pub name: String,
-    /// All its options.
+    /// All options of the keyspace.
     pub options: KeyspaceOptions,
     /// Shard groups of the keyspace.
     pub groups: Vec<GroupId>,
@@ -80,7 +80,7 @@ pub struct MetadataRepair {
 pub struct NodeStatus {
     /// Id of the node.
     pub id: NodeId,
-    /// `host:port`.
+    /// Address of the node, as `host:port`.
     pub address: String,
     /// Failure zone of the node. Empty if the node has none.
     pub zone: String,
@@ -96,7 +96,7 @@ pub struct NodeStatus {
     pub draining: bool,
     /// Minimum time between two failovers of one group. `None` if the node did not report it.
     pub failover_pauses: Option<FailoverPauses>,
-    /// Space on the disk that holds its data. `None` if the node did not report it.
+    /// Free and total space on the node's data disk. `None` if the node did not report it.
     pub disk: Option<DiskSpace>,
 }
 
@@ -122,7 +122,7 @@ pub struct GroupStatus {
     pub slots: u32,
     /// Current epoch.
     pub epoch: Epoch,
-    /// Version of its configuration.
+    /// Version of the group's configuration.
     pub config_version: ConfigVersion,
     /// The primary, if known.
     pub primary: Option<NodeId>,
@@ -174,7 +174,7 @@ pub struct ReplicaStatus {
     pub lag: Duration,
     /// Staleness bound that the replica can currently prove, if any.
     pub staleness: Option<Duration>,
-    /// Whether its node answered.
+    /// Whether the replica's node answered the status request.
     pub reachable: bool,
     /// Amount of data that the replica holds, as of its applied index.
     pub data: DataSize,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub struct GetResult {
     /// The value. `None` if the key has no value.
     pub value: Option<Versioned>,
-    /// Proof of consistency.
+    /// The receipt, which proves the consistency level that the read achieved.
     pub receipt: Receipt,
 }
 
@@ -30,7 +30,7 @@ impl GetResult {
 pub struct WriteResult {
     /// Whether the write was applied or its condition did not hold.
     pub outcome: WriteOutcome,
-    /// Proof of replication.
+    /// The receipt, which shows the replicas that acknowledged the write.
     pub receipt: Receipt,
     /// The idempotency key under which the servers know the write.
     pub idempotency: IdempotencyKey,

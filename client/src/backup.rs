@@ -40,7 +40,7 @@ pub struct CutGroup {
     pub group: GroupId,
     /// Last entry that is included in the cut.
     pub position: LogPosition,
-    /// Replicated time of that entry, milliseconds since the Unix epoch.
+    /// Replicated time of the last entry in the cut, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 

@@ -142,7 +142,7 @@ async fn open(router: &Transport) -> Result<OpenedStream, AttemptError> {
 
 impl QueuedCall {
     fn respond(self, outcome: CallResult) {
-        // The caller may have stopped waiting.
+        // Ignore a send error, because the caller may have stopped waiting.
         let _ = self.reply.send(outcome);
     }
 }
@@ -170,7 +170,8 @@ impl CallConnection {
                         return malformed.to_string();
                     },
                     Ok(None) => return "the router closed the stream".into(),
-                    // The status does not show which calls were executed.
+                    // The stream's error status does not show which calls the router executed, so all unanswered calls
+                    // count as lost.
                     Err(status) => return status::error_from_status(&status).why(),
                 },
                 permit = messages.reserve(), if !self.message.is_empty() => match permit {
@@ -222,7 +223,7 @@ impl CallConnection {
                 Some(answer) => Ok(answer),
                 None => Err(AttemptError::Lost("the response is empty".into())),
             };
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = reply.send(outcome);
         }
         Ok(())

@@ -103,7 +103,8 @@ impl Client {
         Admin::new(self.clone())
     }
 
-    /// Opens a stream for many small requests. This is by far the fastest way to send them. See [`Pipeline`].
+    /// Opens a pipeline: a stream for many small requests. A pipeline is by far the fastest way to send such requests.
+    /// See [`Pipeline`].
     #[must_use]
     pub fn pipeline(&self) -> Pipeline {
         Pipeline::start(self.clone())
@@ -221,8 +222,8 @@ impl ClientInner {
             let key_guard = Arc::new(self.next_key(until).await?);
             match self.call(keyed(key_guard.key.into()), until).await {
                 Ok(answer) => return Ok((answer, key_guard)),
-                // Nothing was applied, and no attempt has an unknown outcome. The client id is older than the
-                // keyspace's idempotency retention, so get a new id.
+                // The client id is older than the keyspace's idempotency retention, so retry with a new id. This is
+                // safe, because nothing was applied and no attempt has an unknown outcome.
                 Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !renewed => {
                     renewed = true;
                     self.current_identity.retire(key_guard.key.client);

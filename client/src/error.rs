@@ -20,7 +20,7 @@ pub enum Error {
     Unknown {
         /// Reason of the last failure.
         reason: String,
-        /// The write, for the lookup.
+        /// Identifies the write when the caller looks up its outcome.
         write: UnfinishedWrite,
     },
     /// The deadline passed and the outcome of a transaction is unknown. Look it up with
@@ -29,7 +29,7 @@ pub enum Error {
     UnknownTransaction {
         /// Reason of the last failure.
         reason: String,
-        /// The transaction, for the lookup.
+        /// Identifies the transaction when the caller looks up its outcome.
         transaction: UnfinishedTransaction,
     },
     /// Every attempt of a transaction was aborted, and the deadline or the attempt limit was reached. Nothing was

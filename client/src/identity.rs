@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Age at which the client requests a new id. The default retention of outcomes is ten times as long.
 const RENEW_AFTER: Duration = Duration::from_secs(60);
 
-/// The clock that measures the age of ids.
+/// Returns the current time on the monotonic clock that measures the age of client ids.
 pub(crate) fn now() -> Mono {
     SystemClock.now().mono
 }
@@ -85,7 +85,8 @@ impl ClientIdentity {
     }
 }
 
-/// A sequence number in use. It counts as unfinished until this object is dropped.
+/// Guard for the idempotency key of a write. The key's sequence number counts as unfinished, and holds back the
+/// low-water mark, until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct IdempotencyKeyGuard {
     pub(crate) key: IdempotencyKey,

@@ -105,8 +105,8 @@ impl Retries {
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
-            // The last attempt often times out before it learns the cause of the failure, so add the cause from an
-            // earlier attempt.
+            // The last attempt often just times out, which hides the real cause. Add the reason why an earlier attempt
+            // could not be sent.
             Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
                 Some(before) => format!("{reason}; earlier attempt: {before}"),
                 None => reason.clone(),

@@ -178,12 +178,12 @@ unary!(admin.list_tokens(ListTokensRequest) -> ListTokensResponse, write: false)
 unary!(admin.set_token_rights(SetTokenRightsRequest) -> Token, write: true);
 unary!(admin.revoke_token(RevokeTokenRequest) -> RevokeTokenResponse, write: true);
 unary!(admin.placement(PlacementRequest) -> PlacementSettings, write: true,
-    // Without a change, the request only returns the settings.
+    // A request that changes no setting only returns the settings, so it is not a write.
     fn is_write(&self) -> bool {
         *self != Self::default()
     }
 );
-// Not a write: if the response is lost, the replicas discard the cut after 60 s.
+// `BeginCutRequest` does not count as a write. If its response is lost, the replicas discard the unused cut after 60 s.
 unary!(backup.begin(BeginCutRequest) -> Cut, write: false);
 unary!(backup.keep(KeepCutRequest) -> KeepCutResponse, write: false);
 unary!(backup.end(EndCutRequest) -> EndCutResponse, write: false);

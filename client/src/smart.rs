@@ -138,7 +138,8 @@ impl SmartRouting {
                         }
                     }
                 }
-                // A router may reach nodes that this client cannot.
+                // The last attempt could not be sent, so retry through a router. A router may reach nodes that this
+                // client cannot.
                 Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. }) if retries.not_reached() => {
                     return Err(DirectError::AskRouter(retries));
                 }

@@ -25,7 +25,7 @@ pub struct TokenInfo {
 /// A newly created token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NewToken {
-    /// What the cluster stores about it.
+    /// What the cluster stores about the token.
     pub info: TokenInfo,
     /// The complete token, including its secret. It is returned only once, because the cluster does not store the
     /// secret.

@@ -137,7 +137,7 @@ where
         .max_local_error_reset_streams(None);
     let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
-        // Only log the error. Each request in flight receives it separately.
+        // Only log the connection error here. Each request in flight receives the error separately.
         if let Err(error) = connection.await {
             tracing::debug!(%error, "connection closed with an error");
         }

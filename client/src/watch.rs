@@ -38,7 +38,7 @@ const QUIET_MAX: Duration = Duration::from_secs(45);
 pub enum WatchEvent {
     /// A current value. Reported only if the watch was opened with [`Watch::with_current`].
     Current {
-        /// The group that holds it.
+        /// The group that holds the key.
         group: GroupId,
         /// The key and its value.
         row: Row,
@@ -260,7 +260,7 @@ impl ActiveWatch {
 
     async fn open(&self) -> Result<Streaming<v1::WatchResponse>, AttemptError> {
         let inner = &self.watch.keyspace.client.inner;
-        // The span covers only the opening, because a watch can last indefinitely.
+        // The trace span covers only the request that opens the watch, because a watch can last indefinitely.
         let mut span = inner.begin(Some("fulcrum.v1.Kv/Watch"));
         let mut request = Request::new(self.watch.request(self.with_token(|token| token.clone())));
         into_metadata(span.context(), request.metadata_mut());
@@ -347,7 +347,8 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
     }
     for change in response.changes {
         let change = Change::try_from(change)?;
-        // While a page of current values is incomplete, the position must not move.
+        // If the message contains current values, its changes must not advance the watch position. Only the final
+        // progress event advances it, after the whole page is delivered.
         let behind = (!loads).then(|| behind(&change, position.loading.clone()));
         events.push((WatchEvent::Change { group, change }, behind));
     }

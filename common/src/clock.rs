@@ -52,7 +52,8 @@ impl Anchor {
             };
             (after.since(before), anchor)
         };
-        // Read again if the thread was interrupted between the two clock readings.
+        // If the two clock readings were too far apart, the thread was probably preempted. Retry up to 3 times and keep
+        // the closest pair.
         let (mut took, mut best) = read();
         for _ in 0..3 {
             if took <= CLOSE {
@@ -72,7 +73,8 @@ impl Anchor {
         self.wall
     }
 
-    /// Returns the current wall time. Ignores steps of the wall clock since the anchor was created.
+    /// Returns the anchor's wall time plus the monotonic time that has passed since. Later steps of the wall clock do
+    /// not affect the result.
     #[must_use]
     pub fn later(&self) -> SystemTime {
         self.at(mono())

@@ -2,8 +2,8 @@
 //! variables, command-line flags.
 //!
 //! Each service has one settings struct that is `Default`, `serde(default, deny_unknown_fields)` and [`Validate`]. The
-//! settings are checked after each layer, so that an error names the layer that caused it. Protocol cores do not use
-//! this module: they get small option structs.
+//! settings are checked after each layer, so that an error names the layer that caused it. The protocol state machines
+//! do not use this module. They receive small option structs instead.
 
 use crate::error::StartError;
 use crate::tls::TlsConfig;
@@ -29,10 +29,11 @@ pub enum ConfigError {
         /// The error.
         reason: String,
     },
-    /// A layer contains an unknown key or a value of the wrong type.
+    /// One source of settings (defaults, file, environment or flags) contains an unknown key or a value of the wrong
+    /// type.
     #[error("{origin}: {reason}")]
     Layer {
-        /// The layer that contains the error.
+        /// The source of settings that contains the error.
         origin: String,
         /// The key, and what is wrong with it.
         reason: String,
@@ -164,7 +165,7 @@ pub fn check_listen(key: &str, address: SocketAddr, protected: bool) -> Result<(
     Err(invalid(key, reason))
 }
 
-/// Checks the addresses of a service and of its metrics, given its encryption settings.
+/// Rejects a service or metrics address that other machines could reach without TLS, unless `insecure` is set.
 pub fn check_ports(
     listen: SocketAddr,
     metrics: Option<SocketAddr>,

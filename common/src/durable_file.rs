@@ -13,14 +13,15 @@ pub fn replace(directory: &Path, name: &str, parts: &[&[u8]]) -> io::Result<()> 
     publish_draft(directory, name)
 }
 
-/// Writes and syncs the new content of a file. Readers still see the old content.
+/// Writes the new content to the temporary file `<name>.new` and syncs it. Readers still see the old content.
 pub fn write_draft(directory: &Path, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     let mut file = File::create(draft(directory, name))?;
     parts.iter().try_for_each(|part| file.write_all(part))?;
     file.sync_all()
 }
 
-/// Renames the draft over the file. After an error, the file may have either content.
+/// Renames the temporary file `<name>.new` to `name` and syncs the directory. After an error, the file may have the old
+/// or the new content.
 pub fn publish_draft(directory: &Path, name: &str) -> io::Result<()> {
     fs::rename(draft(directory, name), directory.join(name))?;
     File::open(directory)?.sync_all()

@@ -99,7 +99,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Converts an I/O error and adds the file to it.
+    /// Converts an I/O error to a `StartError` that names the file.
     pub fn file(action: &'static str, path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StartError::DiskFull { path: path.to_owned() },
@@ -111,7 +111,7 @@ impl StartError {
         }
     }
 
-    /// Converts an error of binding a socket and adds the address to it.
+    /// Converts the error of a failed socket bind to a `StartError` that names the address.
     pub fn bind(what: &str, address: impl ToString, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::AddrInUse => StartError::PortInUse {

@@ -4,12 +4,12 @@
 //! setting that changes it. Delays that depend on machines and networks count as 0: a round of messages, an fsync, a
 //! compare-and-swap. The metrics and logs of real failovers show these delays.
 //!
-//! The [pauses](FailoverPauses) between failovers are not in the list. They apply only if a group fails over again
-//! soon, and the primary's node still holds its node lease. The pauses are node settings, not keyspace options. Groups
-//! in `raft` and `paxos` have no such pauses.
+//! The list omits the [pauses](FailoverPauses) between consecutive failovers. A pause applies only if a group fails
+//! over again soon while the primary's node still holds its node lease. The pauses are node settings, not keyspace
+//! options. Groups in `raft` and `paxos` have no such pauses.
 //!
-//! Sources: `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` in
-//! `shard-node/replication/src/ordered`. The node passes the values to them in `shard-node/src/node/settings.rs`.
+//! The timers are implemented in `in_sync/{election,membership,failover_backoff}.rs` and `voting/election.rs` under
+//! `shard-node/replication/src/ordered`. `shard-node/src/node/settings.rs` passes the configured values to that code.
 
 use crate::keyspace::{CAMPAIGN_INTERVAL, KeyspaceOptions};
 use fulcrum_types::Mode;
@@ -33,18 +33,19 @@ pub struct Wait {
     pub most: Duration,
 }
 
-/// The pauses between failovers of one group, as a node configures them (`times.failover_pause`,
-/// `times.failover_pause_max`).
+/// The backoff between consecutive failovers of one group. The node settings `times.failover_pause` and
+/// `times.failover_pause_max` configure it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailoverPauses {
     /// Pause after a failover. 0 disables the pauses.
     pub first: Duration,
-    /// Maximum pause. The pause doubles with each failover that follows within twice the previous pause.
+    /// Maximum pause. The pause doubles whenever the next failover happens within twice the previous pause.
     pub longest: Duration,
 }
 
 impl FailoverPauses {
-    /// Returns the maximum of each field. The result bounds the pause, whichever node campaigns.
+    /// Combines the settings of two nodes by taking the maximum of each field. The result is an upper bound for the
+    /// pause on either node.
     #[must_use]
     pub fn or_longer(self, other: Self) -> Self {
         Self {
@@ -57,11 +58,11 @@ impl FailoverPauses {
 /// A phase of a failover, as in logs and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The promise to the old primary expires, and a backup campaigns.
+    /// A backup waits until its promise not to campaign has expired, and then campaigns.
     Detect,
     /// The next epoch begins. The metadata store records it or, in `raft` and `paxos`, a majority votes for it.
     Fence,
-    /// The new primary replicates its inherited entries to the in-sync set.
+    /// The new primary replicates the entries from earlier epochs to the in-sync set.
     CatchUp,
 }
 
@@ -89,8 +90,8 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         most,
     };
     let voting = options.mode.is_voting();
-    // The number of backups that can still campaign if the first candidate has failed too. A voting group needs a
-    // majority.
+    // The number of further backups that can campaign if the first candidate has failed too. In `raft` and `paxos`
+    // there are fewer, because a majority must stay alive.
     let others_in_line = match voting {
         true => (options.replication_factor / 2).saturating_sub(1),
         false => options.replication_factor.saturating_sub(2),
@@ -169,7 +170,8 @@ mod tests {
             assert!(most > options.timing.grace, "{most:?}");
         }
         for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
-            // If only one node has failed, no other replica is silent.
+            // Leave out the catch-up phase. It waits only for a second unresponsive replica, and this check assumes a
+            // single failed node.
             let detected = failover_budget(&KeyspaceOptions::of(mode, 3))
                 .iter()
                 .filter(|wait| wait.phase != Phase::CatchUp)

@@ -69,7 +69,7 @@ pub const fn validate_batch(ops: usize, bytes: usize) -> Result<(), LimitError> 
     Ok(())
 }
 
-/// Returns the total size of a write's key, its value and the value that it expects.
+/// Returns the total size of a write's key, its new value, and the value in its `ValueIs` condition, if any.
 #[must_use]
 pub fn bytes_of(op: &WriteOp) -> usize {
     let value = op.mutation.value().map_or(0, Bytes::len);
@@ -80,7 +80,7 @@ pub fn bytes_of(op: &WriteOp) -> usize {
     op.key.len() + value + expected
 }
 
-/// Checks one write: its key, its value, and the value that it expects.
+/// Checks the size limits of one write: its key, its new value, and the value in its `ValueIs` condition, if any.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
     if let Some(value) = op.mutation.value() {
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(slot_of(b"u7:cart", delimiter), slot_of(b"u7:orders", delimiter));
     }
 
-    /// These values determine where data is stored. If one changes, stored keys are no longer found.
+    /// Pins the slots of some keys. If the hash ever changed, keys that are already stored would no longer be found.
     #[test]
     fn slots_of_known_keys_do_not_change() {
         assert_eq!(
@@ -263,7 +263,7 @@ mod tests {
             counts[usize::from(slot_of(format!("user{i}").as_bytes(), Partitioning::HashTag).0)] += 1;
         }
         let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
-        // The mean is 195 and the standard deviation is 14.
+        // The expected number of keys per slot is 195, with a standard deviation of 14.
         assert!(*least > 120 && *most < 270, "{least}..{most}");
     }
 }

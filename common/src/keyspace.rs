@@ -16,18 +16,19 @@ use thiserror::Error;
 pub const MAX_REPLICATION_FACTOR: u32 = 7;
 /// Maximum number of groups per keyspace.
 pub const MAX_GROUPS: u32 = 127;
-/// A single transaction of the metadata store creates a keyspace. It writes the head of the cluster map, one part of
-/// the map, and the configuration of each group.
+/// Creating a keyspace must fit in one transaction of the metadata store. The transaction writes one configuration per
+/// group, plus the head and one part of the cluster map.
 const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
 /// Upper limit for the `heartbeat`, `lease` and `grace` options. A failover never has to wait longer.
 const LONGEST_GRACE: Duration = Duration::from_secs(600);
-/// Maximum retention of outcomes and tombstones, because they use memory.
+/// Upper limit for the `idempotency_retention` and `tombstone_retention` options, because the retained write outcomes
+/// and tombstones use memory.
 const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Maximum difference between the rates of any two monotonic clocks, in parts per million. Leases are safe only within
 /// this bound.
 pub const RATE_DRIFT_PPM: u32 = 10_000;
-/// Pause between two attempts of a replica to become primary. Also the delay between the campaigns of successive
-/// replicas.
+/// Pause between two attempts of a replica to become primary. The replicas of a group also stagger their campaigns by
+/// this interval.
 pub const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why the options of a keyspace are invalid.
@@ -68,14 +69,14 @@ fn contradiction(first: impl ToString, second: impl ToString, reason: impl Into<
     }
 }
 
-/// The timeouts that determine which replica may serve. All replicas of a group must use the same values.
+/// The heartbeat and lease timers of a group. All replicas of the group must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Interval between two heartbeats of a primary.
     pub heartbeat: Duration,
     /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
     pub lease: Duration,
-    /// How long a backup promises not to take over.
+    /// How long after a heartbeat a backup promises not to campaign for primary.
     pub grace: Duration,
 }
 
@@ -304,7 +305,7 @@ pub struct KeyspaceSpec {
     pub heartbeat: Option<Duration>,
     /// How long a heartbeat acknowledgement allows the primary to serve reads without a confirming round.
     pub lease: Option<Duration>,
-    /// How long a backup promises not to take over.
+    /// How long after a heartbeat a backup promises not to campaign for primary.
     pub grace: Option<Duration>,
 }
 
@@ -383,7 +384,7 @@ pub struct Keyspace {
     /// Whether the keyspace was dropped. Clients no longer find it by its name. Its groups finish their transactions
     /// and are then removed.
     pub dropping: bool,
-    /// State of `fulcrum keyspace alter`.
+    /// The progress and history of option changes made with `fulcrum keyspace alter`.
     pub alteration: Alteration,
 }
 

@@ -1,10 +1,10 @@
 //! The lifecycle of a service that stores no data itself: starting, serving, stopping.
 //!
-//! The readiness probe reports the stage, for example during a rolling restart. Long-lived streams end by themselves
-//! when the service stops.
+//! The readiness probe reports whether the service is starting, serving or stopping, for example during a rolling
+//! restart. Long-lived streams end by themselves when the service stops.
 //!
-//! Readiness depends only on the stage. The service starts to listen only after it has loaded the cluster map. It then
-//! serves from that map even if the metadata store is down.
+//! Readiness depends only on the lifecycle stage. The service starts to listen only after it has loaded the cluster
+//! map. It then serves from that map even if the metadata store is down.
 
 use crate::error::StartError;
 use crate::metrics_server::Readiness;

@@ -1,5 +1,5 @@
-//! What every service offers besides its own API: the standard health service, reflection, typed errors for expired
-//! deadlines ([`DeadlineLayer`]) and connection limits ([`ConnectionLimits`]).
+//! The standard features of every gRPC port: the health service, reflection, typed errors for expired deadlines
+//! ([`DeadlineLayer`]) and connection limits ([`ConnectionLimits`]).
 //!
 //! The health service reports each served API by name, and the whole process under the empty name, as the gRPC standard
 //! requires. A service that stops reports `NOT_SERVING` under every name and ends all health watches. Otherwise these
@@ -23,7 +23,7 @@ use tonic_health::pb::health_server::{Health as HealthApi, HealthServer};
 use tonic_health::server::HealthReporter;
 use tonic_reflection::server::{Builder, Error, v1, v1alpha};
 
-/// Name of the whole process in the health service.
+/// The empty service name. In the gRPC health protocol, it stands for the whole process.
 const WHOLE: &str = "";
 const HEALTH: &str = "grpc.health.v1.Health";
 
@@ -92,7 +92,7 @@ mod tests {
 
     #[tokio::test]
     async fn health_watches_report_a_stopping_service_and_end() {
-        // The health service can be called only through a connection.
+        // Start a real server, because the health service can be called only over a connection.
         let (health, server) = Health::serving(&["fulcrum.v1.Kv"]).await;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

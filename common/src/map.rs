@@ -45,7 +45,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// The location of a node.
+/// The address and zone of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
     /// `host:port` of its service.
@@ -70,7 +70,7 @@ impl NodeInfo {
 pub struct ShardGroup {
     /// The keyspace that the group belongs to.
     pub keyspace: KeyspaceId,
-    /// The nodes with a replica. The first one is likely to become the first primary.
+    /// The nodes with a replica. The first node in the list usually becomes the group's initial primary.
     pub replicas: Vec<NodeId>,
 }
 
@@ -218,8 +218,8 @@ pub struct ClusterMap {
     pub(crate) groups: BTreeMap<GroupId, ShardGroup>,
     pub(crate) next_keyspace: KeyspaceId,
     pub(crate) next_group: GroupId,
-    /// Groups that were removed after all participants had resolved the transactions that these groups committed. Each
-    /// entry is a range of consecutive ids: the first group and the length.
+    /// The groups that were removed cleanly: every participant had already resolved all transactions that the group
+    /// committed. Stored as ranges of consecutive ids, mapping the first id to the length.
     pub(crate) drained: BTreeMap<GroupId, u64>,
     by_name: BTreeMap<String, KeyspaceId>,
 }
@@ -302,8 +302,8 @@ impl ClusterMap {
         group < self.next_group && !self.groups.contains_key(&group)
     }
 
-    /// Returns whether a group was removed after every participant had resolved all transactions that the group
-    /// committed. If so, a transaction that is still in doubt was not committed by this group.
+    /// Returns whether a group was removed cleanly: every participant had already resolved all transactions that the
+    /// group committed. A transaction that is still in doubt then cannot have been committed by this group.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
         let run = self.drained.range(..=group).next_back();
@@ -394,7 +394,7 @@ impl ClusterMap {
         true
     }
 
-    /// Leaves a gap before the ids of the next keyspace and the next group.
+    /// Skips `gap` ids in both the keyspace id sequence and the group id sequence.
     pub(crate) fn skip_ids(&mut self, gap: u32) {
         self.next_keyspace = KeyspaceId(self.next_keyspace.0 + u64::from(gap));
         self.next_group = GroupId(self.next_group.0 + u64::from(gap));
@@ -520,18 +520,19 @@ impl ClusterMap {
         if self.keyspaces.remove(&id).is_none() {
             return;
         }
-        // Map changes are applied one by one, so the name may already belong to a newer keyspace.
+        // Remove the name entry by id, because the name may already belong to a newer keyspace. This can happen because
+        // map changes are applied one by one.
         self.by_name.retain(|_, named| *named != id);
         self.groups.retain(|_, group| group.keyspace != id);
     }
 
-    /// Inserts a decoded keyspace with its groups, unchanged.
+    /// Inserts a keyspace and its groups as they were decoded from the store, without validation or placement.
     pub(crate) fn insert_with_groups(&mut self, keyspace: Keyspace, groups: BTreeMap<GroupId, ShardGroup>) {
         self.groups.extend(groups);
         self.insert_keyspace(keyspace);
     }
 
-    /// Inserts a decoded keyspace, unchanged.
+    /// Inserts a keyspace as it is, without validation or placement.
     pub(crate) fn insert_keyspace(&mut self, keyspace: Keyspace) {
         if !keyspace.dropping {
             self.by_name.insert(keyspace.name.clone(), keyspace.id);

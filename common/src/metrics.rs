@@ -208,7 +208,7 @@ impl Metrics {
     }
 }
 
-/// See [`Metrics::gauge_read_by`].
+/// A collector that calls `read` at each scrape to get the gauge's value. See [`Metrics::gauge_read_by`].
 struct ReadGauge {
     gauge: IntGauge,
     read: Box<dyn Fn() -> i64 + Send + Sync>,

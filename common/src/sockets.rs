@@ -6,8 +6,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
 
-/// Disables Nagle's algorithm on an accepted connection. The algorithm would increase latency by a factor of 100. The
-/// gRPC server does not disable it when the caller supplies the stream of accepted connections.
+/// Disables Nagle's algorithm on an accepted connection, because the algorithm would increase latency by a factor
+/// of 100. The gRPC server does not set `TCP_NODELAY` on connections that its caller accepts.
 pub fn without_delay(accepted: &TcpStream) {
     if let Err(error) = accepted.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an accepted connection");
@@ -19,9 +19,9 @@ pub fn without_delay(accepted: &TcpStream) {
 /// A service binds its port before it does anything else, so that a port in use is reported immediately. It listens
 /// only once it can respond. Otherwise, an early client would wait for a response instead of trying another server.
 ///
-/// A port can also be reserved for another process that will listen on it. Without the reservation, the operating
-/// system could assign a free port to an outgoing connection before that process starts. A bound socket that does not
-/// listen prevents this. It still allows listeners that set `SO_REUSEADDR`, as server listeners do.
+/// A reservation can also hold a port for a process that has not started yet. It stops the operating system from
+/// assigning the port to an outgoing connection in the meantime. A server can still listen on the port if it sets
+/// `SO_REUSEADDR`, as servers normally do.
 #[derive(Debug)]
 pub struct ReservedPort(TcpSocket);
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Configuration of a stand-alone coordinator.
-/// TOML keys and `FULCRUM__...` environment variables are spelled like the fields.
+/// Configuration of a stand-alone coordinator. TOML keys and `FULCRUM__...` environment variables use the names of
+/// these fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CoordinatorConfig {

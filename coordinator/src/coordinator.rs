@@ -25,9 +25,9 @@ use tokio_util::task::AbortOnDropHandle;
 /// Capacity of the event loop's queue, in events.
 const INBOX: usize = 1024;
 
-/// Average number of calls to groups allowed per transaction. The limit on calls in flight is this value times
-/// [`Bounds::transactions_max`]. Most transactions have few groups. Calls beyond the limit fail as overloaded, and the
-/// core retries them after a pause.
+/// Average number of concurrent group calls allowed per transaction. Most transactions touch few groups. The limit on
+/// all calls in flight is this value times [`Bounds::transactions_max`]. Calls beyond the limit fail as overloaded, and
+/// the core retries them after a pause.
 const CALLS_PER_TRANSACTION: usize = 8;
 
 /// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
@@ -80,7 +80,7 @@ struct CancelGuard<'a> {
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(request) = self.request {
-            // If the queue is full, the request continues until its deadline.
+            // If the queue is full, the cancellation is dropped and the request runs until its deadline.
             let _ = self.events.try_send(Event::Gone(request));
         }
     }
@@ -125,7 +125,7 @@ impl Coordinator {
         self.read_traced(read, until, None).await
     }
 
-    /// Like [`Self::read`], as a child of the span `trace` if the request's trace is recorded.
+    /// Like [`Self::read`], with `trace` as the parent span if the request is traced.
     pub(crate) async fn read_traced(
         &self,
         read: TransactionRead,
@@ -168,7 +168,7 @@ impl Coordinator {
         self.commit_traced(request, until, None).await
     }
 
-    /// Like [`Self::commit`], as a child of the span `trace` if the request's trace is recorded.
+    /// Like [`Self::commit`], with `trace` as the parent span if the request is traced.
     pub(crate) async fn commit_traced(
         &self,
         request: CommitRequest,
@@ -238,7 +238,8 @@ impl Coordinator {
                     .look_up(id, map.transactional_groups().collect(), None, until)
                     .await?;
                 match &response.outcome {
-                    // A participant has prepared. The receipt comes from its home group.
+                    // A participant has prepared the transaction, but there is no decision. The receipt identifies the
+                    // home group, which must record the abort.
                     TransactionOutcome::Undecided if settle => {
                         let home = self.participant(response.receipt.group)?;
                         self.look_up(id, vec![home], Some(AbortCause::Client), until).await
@@ -254,11 +255,10 @@ impl Coordinator {
         }
     }
 
-    /// Aborts a transaction unless it is decided. `named` is the home group that the client assumes. Only the home
-    /// group may record the abort, because a record elsewhere does not stop a commit. This function therefore first
-    /// queries all groups to find the home group. If no group has seen the transaction, the answer is `NotSeen`,
-    /// because a commit can still arrive. Groups reject the transaction 30 s after it began and answer `Expired` from
-    /// then on.
+    /// Aborts a transaction unless it is decided. `named` is the client's unverified guess at the home group. Only an
+    /// abort record in the real home group stops a commit, so this function first queries all groups to find it. If no
+    /// group has seen the transaction, the result is `NotSeen`, because a commit can still arrive. Once the transaction
+    /// is 30 s old, groups reject it and the result is `Expired`.
     async fn settle(
         &self,
         id: TransactionId,
@@ -271,7 +271,8 @@ impl Coordinator {
             return Ok(response);
         }
         let home = self.participant(response.receipt.group)?;
-        // The client's write access might cover only the keyspace of the key that it named.
+        // The client's write right was checked only for the keyspace of the key that it named, so do not abort in
+        // another keyspace.
         if home.keyspace != named.keyspace {
             let reason = format!(
                 "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; specify the \
@@ -335,13 +336,13 @@ impl Coordinator {
             }),
             Ok(other) => Err(unfit(&other)),
             Err(error) if settle.is_some() => Err(named(id, error)),
-            // This lookup changes nothing.
+            // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
             Err(error) => Err(error.of_read()),
         }
     }
 
-    /// Rejects an id whose start time is more than 30 s in the future, before any group is asked. Groups would
-    /// otherwise keep its records until that future time. The check uses the groups' replicated time.
+    /// Rejects a transaction id whose start time is more than 30 s ahead of the groups' replicated time. Groups would
+    /// otherwise keep the transaction's records until that future time. This check runs before any call to a group.
     fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
         let max_age = u64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap_or(u64::MAX);
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
@@ -439,7 +440,8 @@ fn size(request: &CommitRequest) -> usize {
     reads.chain(conditions).chain(writes).sum()
 }
 
-/// Adds the transaction id and the CLI command for looking it up to the message of an unknown outcome.
+/// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors
+/// unchanged.
 fn named(id: TransactionId, error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { reason } => RequestError::Unknown {

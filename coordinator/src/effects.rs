@@ -24,7 +24,7 @@ struct WaitingClient {
 pub(crate) struct Effects {
     groups: Arc<dyn GroupClient>,
     metrics: Arc<Metrics>,
-    /// Responses from groups, on their way to the event loop. There is at most one for each call in flight.
+    /// Channel that carries the groups' responses to the event loop. It holds at most one response per call in flight.
     ends: mpsc::UnboundedSender<Event>,
     ended: mpsc::UnboundedReceiver<Event>,
     calls_in_flight: usize,
@@ -122,7 +122,8 @@ impl Effects {
         }
     }
 
-    /// Calls a group in the background. Exactly one response event follows, no later than roughly the deadline.
+    /// Calls a group in the background. Produces exactly one `Event::Answered`, at the latest shortly after the
+    /// deadline.
     fn call(
         &mut self,
         now: Mono,

@@ -30,7 +30,7 @@ pub(crate) struct ClientRequest {
     pub(crate) wanted: Wanted,
     pub(crate) deadline: Mono,
     pub(crate) reply: oneshot::Sender<Result<Reply, RequestError>>,
-    /// The request's share of the memory budget. It is released with the response.
+    /// The request's share of the memory budget. It is released when the response is sent.
     pub(crate) share: Share,
     /// The parent span, if the request's trace is recorded.
     pub(crate) trace: Option<TraceContext>,

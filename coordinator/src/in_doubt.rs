@@ -17,8 +17,8 @@ use tokio::time::Instant;
 const LISTED_MAX: u32 = 1_000;
 /// Number of groups asked concurrently.
 pub(crate) const AT_ONCE: usize = 32;
-/// Time limit for one group to answer. A group that misses it is listed as silent, so that the other answers are not
-/// lost.
+/// Time limit for one group to answer. The result lists slower groups in `silent` and still contains the answers of the
+/// remaining groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Coordinator {

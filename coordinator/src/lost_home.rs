@@ -97,7 +97,8 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Rejects the decision if a participant that is not in doubt knows the opposite outcome.
+    /// Rejects the operator's decision if the participant `at`, which is not in doubt, has recorded the opposite
+    /// outcome.
     async fn check_end(&self, id: TransactionId, at: Participant, commit: bool) -> Result<(), RequestError> {
         let known = match self.ask_group(at, TransactionOperation::LookUp(id)).await {
             Ok(Answered {
@@ -105,7 +106,8 @@ impl Coordinator {
                 ..
             }) => Some(matches!(decision, Decision::Committed { .. })),
             Ok(_) => None,
-            // A participant that has applied the writes answers `Invalid`, because it is not the home group.
+            // A participant that has committed the transaction rejects the lookup as `Invalid`, because it is not the
+            // home group. This error therefore means "committed".
             Err(RequestError::Invalid { .. }) => Some(true),
             Err(error) => return Err(error),
         };

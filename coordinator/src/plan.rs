@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::Xxh3;
 /// Splits a transaction by group.
 ///
 /// # Errors
-/// A keyspace is unknown or `async`, a key is written twice, or a limit is exceeded. No group was asked.
+/// A keyspace is unknown or `async`, a key is written twice, or a limit is exceeded. No request has been sent to any
+/// group.
 pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestError> {
     let mut split = Split::new(map);
     for InKeyspace { keyspace, what } in request.reads {

@@ -323,7 +323,7 @@ mod tests {
         let (running, mut transactions) = connected().await;
 
         let (read, commit) = (v1::TransactionReadRequest::default(), v1::CommitRequest::default());
-        // Calls outside a stream fail with the same errors.
+        // Get the errors of the same requests as unary calls. The stream must return the same errors.
         let message = |status: Status| error_from_status(&status).to_string();
         let read_alone = message(transactions.read(read.clone()).await.unwrap_err());
         let commit_alone = message(transactions.commit(commit.clone()).await.unwrap_err());

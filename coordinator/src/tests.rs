@@ -15,14 +15,14 @@ use tokio::time::Instant;
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// Fake groups that accept every operation once `open` is true.
-struct Agreeing {
+/// Fake groups that accept every operation. They withhold their responses until `open` is true.
+struct FakeGroups {
     asked: Mutex<Vec<(Participant, &'static str)>>,
     open: watch::Sender<bool>,
     silent: Option<GroupId>,
 }
 
-impl Agreeing {
+impl FakeGroups {
     fn new(open: bool) -> Arc<Self> {
         Arc::new(Self {
             asked: Mutex::default(),
@@ -94,7 +94,7 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
                 fingerprint: transact.fingerprint,
                 parts: vec![CommittedPart::new(to, version(to.group))],
             })),
-            // The last condition fails.
+            // The fake group reports that the transaction's last condition failed.
             count => TransactionAnswer::Vote(Vote::Decided(Decision::Aborted(AbortCause::ConditionFailed {
                 group: to.group,
                 condition: u32::try_from(count - 1).unwrap(),
@@ -137,7 +137,7 @@ fn info(at: Participant, pending: Pending, age: u64) -> TransactionInfo {
 }
 
 #[async_trait]
-impl GroupClient for Agreeing {
+impl GroupClient for FakeGroups {
     async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
         let Operation::Transaction(step) = operation else {
             panic!("not a transaction operation: {operation:?}")
@@ -172,7 +172,7 @@ fn map() -> ClusterMap {
     map.with_version(MapVersion(3))
 }
 
-fn coordinator(groups: Arc<Agreeing>, bounds: Bounds) -> (Coordinator, Registry) {
+fn coordinator(groups: Arc<FakeGroups>, bounds: Bounds) -> (Coordinator, Registry) {
     let registry = Registry::new();
     let metrics = Metrics::new(&registry).unwrap();
     let table = Arc::new(RoutingTable::new(Arc::new(map())));
@@ -206,7 +206,7 @@ fn write_of(names: &[&str]) -> CommitRequest {
     }
 }
 
-/// Keys of several groups.
+/// Keys that hash to several different groups.
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 fn until() -> Instant {
@@ -215,7 +215,7 @@ fn until() -> Instant {
 
 #[tokio::test]
 async fn versions_are_returned_in_the_order_of_the_writes() {
-    let (coordinator, _) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
     let committed = coordinator.commit(write_of(&NAMES), until()).await.unwrap();
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
@@ -229,7 +229,7 @@ async fn versions_are_returned_in_the_order_of_the_writes() {
 
 #[tokio::test]
 async fn a_failed_condition_is_reported_with_its_key() {
-    let (coordinator, _) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
     let condition = |name: &str| {
         named(KeyCondition {
             key: key(name),
@@ -250,7 +250,7 @@ async fn a_failed_condition_is_reported_with_its_key() {
 
 #[tokio::test]
 async fn values_are_returned_in_the_order_of_the_keys() {
-    let (coordinator, _) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
     let names = ["a", "bb", "ccc", "dddd", "eeeee", "ff", "a"];
     let read = TransactionRead {
         id: attempt(1),
@@ -264,7 +264,7 @@ async fn values_are_returned_in_the_order_of_the_keys() {
 
 #[tokio::test]
 async fn a_commit_continues_after_its_call_is_dropped() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let call = tokio::spawn({
         let coordinator = coordinator.clone();
@@ -280,7 +280,7 @@ async fn a_commit_continues_after_its_call_is_dropped() {
 
 #[tokio::test]
 async fn a_read_is_cancelled_when_its_call_is_dropped() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let bounds = Bounds {
         transactions_max: 1,
         ..Bounds::default()
@@ -308,7 +308,7 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
 
 #[tokio::test]
 async fn a_commit_above_the_memory_limit_is_rejected() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let bounds = Bounds {
         bytes_max: 1,
         ..Bounds::default()
@@ -327,10 +327,10 @@ async fn a_commit_above_the_memory_limit_is_rejected() {
 }
 
 /// After it responds to the client, the coordinator keeps the transaction until all participants have resolved it. The
-/// transaction's share of the memory budget is released by then, so its values must be freed, too.
+/// response releases the transaction's share of the memory budget, so the coordinator must free the values then, too.
 #[tokio::test]
 async fn values_are_freed_once_no_call_needs_them() {
-    let mut groups = Agreeing::new(true);
+    let mut groups = FakeGroups::new(true);
     let map = map();
     let home = map.keyspace_by_name("orders").unwrap().group_of(NAMES[0].as_bytes());
     Arc::get_mut(&mut groups).unwrap().silent = Some(home);
@@ -347,7 +347,7 @@ async fn values_are_freed_once_no_call_needs_them() {
 
 #[tokio::test]
 async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
-    let (coordinator, _) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, _) = coordinator(FakeGroups::new(true), Bounds::default());
     let seen = |version| SessionToken {
         map_version: MapVersion(version),
         ..SessionToken::default()
@@ -364,7 +364,7 @@ async fn a_commit_waits_for_the_cluster_map_that_its_session_has_seen() {
 
 #[tokio::test]
 async fn an_unknown_outcome_names_the_transaction() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let (coordinator, _) = coordinator(groups, Bounds::default());
     let request = write_of(&NAMES);
     let id = request.id;
@@ -377,7 +377,7 @@ async fn an_unknown_outcome_names_the_transaction() {
 
 #[tokio::test]
 async fn only_writes_have_an_unknown_outcome_when_the_coordinator_stops() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let coordinator = {
         let _entered = runtime.enter();
@@ -408,7 +408,7 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let groups: Vec<_> = map.groups_of(orders.id).collect();
-    let silent = Agreeing {
+    let silent = FakeGroups {
         silent: Some(groups[1]),
         asked: Mutex::default(),
         open: watch::Sender::new(true),
@@ -453,7 +453,7 @@ async fn lists_are_merged_and_name_the_groups_that_do_not_respond() {
 
 #[tokio::test]
 async fn groups_that_were_only_read_are_counted() {
-    let (coordinator, registry) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
     let read = |name: &&str| {
         named(ReadCheck {
             key: key(name),
@@ -480,11 +480,11 @@ async fn groups_that_were_only_read_are_counted() {
     assert!(committed.receipts.len() > 1);
 }
 
-/// Groups delete the record of an abort 30 s after the transaction began.
-/// A record with a begin time in the far future would never be deleted.
+/// The coordinator must refuse to abort a transaction whose start time is far in the future. Groups delete an abort
+/// record 30 s after the start time, so they would keep this record indefinitely.
 #[tokio::test]
 async fn a_transaction_id_from_the_future_is_not_resolved() {
-    let groups = Agreeing::new(true);
+    let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let map = map();
     let home = map
@@ -507,7 +507,7 @@ async fn a_transaction_id_from_the_future_is_not_resolved() {
 
 #[tokio::test]
 async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
-    let groups = Agreeing::new(true);
+    let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let id = TransactionId {
         begun_at_ms: attempt(1).begun_at_ms * 1_000,
@@ -538,7 +538,7 @@ async fn an_id_in_microseconds_is_rejected_before_any_group_is_asked() {
 
 #[tokio::test]
 async fn an_abort_is_recorded_only_at_a_verified_home_group() {
-    let groups = Agreeing::new(true);
+    let groups = FakeGroups::new(true);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let settle = |verified| {
         let request = OutcomeRequest {
@@ -548,7 +548,8 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
         };
         coordinator.outcome(request, verified, until())
     };
-    // A commit with another home group can still arrive.
+    // With an unverified home group, no abort is recorded: the transaction could still commit at a different home
+    // group.
     assert_eq!(settle(false).await.unwrap().outcome, TransactionOutcome::NotSeen);
     assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 0));
     let aborted = TransactionOutcome::Aborted(AbortCause::Client);
@@ -556,11 +557,11 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
     assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 1));
 }
 
-/// Each request to list transactions queries all groups. The limit on transactions in flight does not cover these
-/// requests.
+/// List requests need their own concurrency limit. Each one queries all groups, and the limit on transactions in flight
+/// does not apply to them.
 #[tokio::test]
 async fn concurrent_lists_are_limited() {
-    let groups = Agreeing::new(false);
+    let groups = FakeGroups::new(false);
     let (coordinator, _) = coordinator(groups.clone(), Bounds::default());
     let list = || {
         let coordinator = coordinator.clone();
@@ -582,7 +583,7 @@ async fn concurrent_lists_are_limited() {
 
 #[tokio::test]
 async fn a_commit_is_counted_in_the_metrics() {
-    let (coordinator, registry) = coordinator(Agreeing::new(true), Bounds::default());
+    let (coordinator, registry) = coordinator(FakeGroups::new(true), Bounds::default());
     coordinator.commit(write_of(&NAMES), until()).await.unwrap();
     let families = registry.registry().gather();
     let ended = families

@@ -1,8 +1,8 @@
 """Checks the chart in deploy/helm, the compose files, and k8s/.
 
-`cargo xtask deploy check` runs this in its own Python environment. The checks need neither a cluster nor a network. Each step prints what it checked and what it found. The exit code is 1
-if a step found anything. `--write` writes the generated files: the chart's table of values, its copies of the
-Prometheus rules, and k8s/base.
+`cargo xtask deploy check` runs this in its own Python environment. The checks need neither a cluster nor a network.
+Each step prints what it checked and the problems that it found. The exit code is 1 if a step found a problem. `--write`
+writes the generated files: the chart's table of values, its copies of the Prometheus rules, and k8s/base.
 """
 
 import argparse
@@ -20,7 +20,7 @@ import readme
 import rules
 import schemas
 
-# There is no schema for this version, so only our own rules check it.
+# The oldest Kubernetes version that the chart is rendered for. It has no schema, so only our own rules check it.
 OLDEST_RENDERED = "1.20"
 
 

@@ -6,7 +6,8 @@ import re
 import chart
 
 
-# The TLS variables. With them, a process encrypts its connections and proves its role.
+# The TLS environment variables. With them, a process encrypts its connections and proves that it belongs to the
+# cluster.
 OF_ENCRYPTION = {"FULCRUM__TLS__CERT", "FULCRUM__TLS__KEY", "FULCRUM__TLS__CA", "FULCRUM__TLS__SERVER_NAME"}
 
 
@@ -19,7 +20,7 @@ def load_tls(folder):
 
 
 def findings_tls(compose, override):
-    """Checks that compose.tls.yaml encrypts every process. Otherwise, they could not connect to each other."""
+    """Checks that compose.tls.yaml encrypts every process. Otherwise, the processes could not connect to each other."""
     found, services = [], override["services"]
     made = " ".join(services["certificates"]["command"])
     for name, service in compose["services"].items():

@@ -1,6 +1,6 @@
-"""Rules about certificates and tokens, for all objects of a rendering.
+"""Rules about certificates and tokens, for all objects that the chart renders.
 
-planted_encryption.py plants a mistake against each rule.
+planted_encryption.py tests each rule with a mistake that violates it.
 """
 
 import fnmatch

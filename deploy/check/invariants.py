@@ -1,7 +1,7 @@
 """Checks the rendered Kubernetes objects against rules that no schema can express.
 
-Each rule is a function from all objects to its findings. planted.py plants a mistake against each rule. encryption.py
-has the rules about certificates and tokens.
+Each rule is a function from all objects to its findings. planted.py tests each rule with a mistake that violates it.
+encryption.py has the rules about certificates and tokens.
 """
 
 import re
@@ -9,7 +9,7 @@ import re
 import encryption
 from objects import containers, is_hook, name, named, of_kind, pod_labels, pods, selected, workloads
 
-# Seconds that a stop can take in addition to its configured waits.
+# Seconds that a process may need to stop, in addition to its configured waiting times.
 MARGIN = 10
 
 CHANGING_LABELS = {"helm.sh/chart", "app.kubernetes.io/version", "app.kubernetes.io/managed-by"}
@@ -35,7 +35,7 @@ def images_have_versions(objects):
 
 
 def protocols_are_written(objects):
-    """Server-side apply merges ports by their protocol, and older API servers set no default."""
+    """Every port names its protocol. Server-side apply merges ports by it, and older API servers set no default."""
     lists = [(thing, thing["spec"]["ports"]) for thing in of_kind(objects, "Service")]
     lists += [(thing, container.get("ports", [])) for thing, _, container in containers(objects)]
     lists += [
@@ -59,7 +59,7 @@ def selectors_hold(objects):
 
 
 def labels_that_change_are_not_fixed(objects):
-    """Selectors and volume claim templates are immutable, so an upgrade of the chart would fail."""
+    """Selectors and volume claim templates are immutable, so a changing label in them would make an upgrade fail."""
     for thing in workloads(objects):
         fixed = [thing["spec"]["selector"]["matchLabels"]]
         claims = thing["spec"].get("volumeClaimTemplates", [])
@@ -191,7 +191,7 @@ def memory_is_bounded(objects):
 
 
 def variables_are_defined(objects):
-    """Kubernetes does not replace `$(NAME)` if no such variable is defined."""
+    """Every `$(NAME)` refers to a defined variable. Otherwise, Kubernetes leaves the text unchanged."""
     for thing, _, container in containers(objects):
         known = {variable["name"] for variable in container.get("env", [])}
         for word in container.get("command", []) + container.get("args", []):

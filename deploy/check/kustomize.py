@@ -9,8 +9,8 @@ import yaml
 import chart
 from objects import is_hook, name
 
-# Each folder, and the value files with which the chart renders the same objects. The files of a folder set different
-# values.
+# Maps each folder of k8s/ to the values files with which the chart renders the same objects. The files of one folder
+# must not set the same top-level key.
 PAIRS = {
     "base": [],
     "overlays/kind": ["kind.yaml"],

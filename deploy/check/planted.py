@@ -1,7 +1,7 @@
 """Plants one mistake at a time and checks that the rules find it.
 
-Most mistakes change the objects of a rendering. A finding must then contain the given text. The last ones change a file
-of the chart.
+Most mistakes change the objects that the chart renders. A finding must then contain the given text. The mistakes in
+IN_FILES change a file of the chart instead.
 """
 
 import copy
@@ -174,7 +174,7 @@ def object_twice(objects):
     objects.append(copy.deepcopy(named(objects, "Service", "fulcrum-router")))
 
 
-# Mistakes for invariants.py, each with a part of the expected finding.
+# Mistakes that invariants.py must find, each with a substring of the expected finding.
 OF_INVARIANTS = [
     (image_without_version, "has no version"), (image_latest, "has no version"),
     (port_without_protocol, "lacks protocol TCP"), (service_port_without_protocol, "lacks protocol TCP"),
@@ -279,7 +279,8 @@ def _disagrees(folder, _):
 BROKEN, NIL = "kind: Pod\n metadata: {name: x\n", "name: {{ .Values.nothing.here }}\n"
 PLANTED = "templates/planted.yaml"
 
-# Description, file, change, and the check that must find the mistake. Rendering alone does not detect invalid YAML.
+# Each entry has a description, a file, a change to the file, and the check that must find the mistake. Rendering alone
+# does not detect invalid YAML.
 IN_FILES = [
     ("a template that renders invalid YAML, by the linter", PLANTED, lambda text: BROKEN, _lints),
     ("a template that renders invalid YAML, by the parser", PLANTED, lambda text: BROKEN, _does_not_parse),

@@ -142,7 +142,7 @@ def compose_service_of_its_own(composed):
     composed["services"]["router-3"] = {}
 
 
-# For the rendering with cert-manager.
+# Mistakes to plant in the chart as rendered with cert-manager.
 OF_CERTIFICATES = [
     (mounted_by_sub_path, "by subPath"), (mounted_to_write, "not mounted read-only"), (key_for_all, "can read tls"),
     (certificate_not_mounted, "no volume contains the file of tls.cert"), (key_not_named, "no volume contains the file of tls.key"),
@@ -154,17 +154,17 @@ OF_CERTIFICATES = [
     (client_as_server, "lacks the usage client auth"), (secret_without_certificate, "no Certificate creates the secret fulcrum-router-tls"),
 ]
 
-# For the same rendering, found by the lists of known keys in schemas.py.
+# More mistakes for the chart as rendered with cert-manager. The lists of known keys in schemas.py must find them.
 OF_KEYS = [(misspelt_key_of_a_certificate, "unknown key dnsName")]
 
-# For the rendering with tokens, which has unencrypted metrics.
+# Mistakes to plant in the chart as rendered with tokens. Its metrics are unencrypted.
 OF_TOKENS = [
     (secret_not_mounted, "no volume contains the file of auth.internal_secret_file"),
     (root_hash_not_in_secret, "no volume contains the file of auth.root_token_file"),
     (one_asks_for_no_tokens, "only some services require tokens"), (plain_metrics_without_flag, "--insecure-listen must be set if"),
 ]
 
-# For compose.tls.yaml.
+# Mistakes to plant in compose.tls.yaml.
 OF_COMPOSE = [
     (compose_without_override, "shard-node-2: is not encrypted"), (compose_name_not_signed, "router-1: no certificate contains its name"),
     (compose_not_mounted, "FULCRUM__TLS__CERT is in no volume"), (compose_does_not_wait, "does not wait for the certificates"),

@@ -37,8 +37,8 @@ use tonic::{Request, Response, Status};
 
 /// Time limit for one node to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time before the deadline of a keyspace drop that is reserved for the response, so that the client learns why the
-/// drop is incomplete.
+/// Time reserved before a keyspace drop's deadline for sending the response. The client then learns why the drop is
+/// incomplete, instead of timing out.
 const REPLY_MARGIN: Duration = Duration::from_millis(300);
 
 /// Approximate rate limit for streaming cluster maps to one client, in bytes per second. A map of 10,000 groups takes 3
@@ -55,7 +55,7 @@ pub(crate) struct AdminService {
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,
-    /// The stream of cluster maps ends when the router stops.
+    /// The router's lifecycle, used to end the streams of cluster maps when the router stops.
     pub(crate) lifecycle: Lifecycle,
 }
 
@@ -209,8 +209,8 @@ impl AdminService {
         }))
     }
 
-    /// Returns the nodes that hold a replica of the group, in sync or not, but have no node lease and do not answer. In
-    /// `raft` and `paxos`, a node can lead the group without a node lease.
+    /// Returns the group's replicas, in sync or not, whose nodes have no node lease and do not answer a status request.
+    /// A missing node lease alone is not enough, because a `raft` or `paxos` primary can serve without one.
     async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
         let configuration = self.store.configuration(group).await.map_err(store_error)?;
         let live = self.store.live_nodes().await.map_err(store_error)?;
@@ -438,7 +438,8 @@ impl v1::admin_server::Admin for AdminService {
         }
         response.certificates = assembler.whole();
         for certificate in &mut response.certificates {
-            // A node that no longer holds a replica does not know the keyspace.
+            // Take the keyspace name from the cluster map, because a reporting node that no longer holds a replica does
+            // not know it.
             let group = view.map.groups().get(&GroupId(certificate.group));
             let keyspace = group.and_then(|group| view.map.keyspace(group.keyspace));
             certificate.keyspace = keyspace.map_or_else(String::new, |keyspace| keyspace.name.clone());
@@ -611,7 +612,7 @@ impl v1::admin_server::Admin for AdminService {
     }
 }
 
-/// Returns the options of a keyspace that a request sets, for the audit log.
+/// Returns the keyspace options that the request sets explicitly, as JSON for the audit log.
 fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
     let spec = spec.cloned().unwrap_or_default();
     let all = json!({

@@ -6,8 +6,8 @@ use fulcrum_common::routing::RoutingTable;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause before each step. If the new mode does not support the old default consistency level, the pause gives other
-/// routers time to stop using that level.
+/// Pause before each step of a keyspace change. If the new mode does not support the old default consistency level, the
+/// pause gives other routers time to stop using that level.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs forever, and advances each keyspace change in progress by one step per iteration.

@@ -1,9 +1,9 @@
 //! The `Backup` service: makes consistent cuts across all groups and reads the groups' state at the cut.
 //!
 //! The pure core in `fulcrum_two_phase::cut` decides the steps of a cut, and this module sends them to the groups.
-//! Routers keep no state of a cut: the client sends the cut with every call, so any router can continue. If the client
-//! has disconnected when the cut is complete, the router ends the cut. If the response gets lost later, the client can
-//! end the cut by its id.
+//! Routers store nothing about a cut. The client sends the cut with every call, so any router can continue. If the
+//! client disconnects before the cut is complete, the router releases the cut. If the response is lost later, the
+//! client can release the cut by its id.
 //!
 //! Intents and the decisions of their transactions are stored in different groups. This module combines them, so that
 //! clients see only keys and values.
@@ -44,8 +44,8 @@ const STEP_WITHIN: Duration = Duration::from_millis(1_500);
 const READ_WITHIN: Duration = Duration::from_secs(10);
 const PAGE_BYTES: u32 = 256 * 1024;
 const PAGES_AHEAD: usize = 2;
-/// Number of attempts to find a replica with the pinned snapshot. A replica that has not applied the cut's log entry
-/// yet reports that it has none.
+/// Number of attempts to find a replica with the pinned snapshot. Retries are needed because a replica lacks the
+/// snapshot until it has applied the pause entry.
 const ROUNDS: u32 = 4;
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
@@ -101,8 +101,8 @@ async fn make(groups: &Arc<dyn GroupClient>, id: CutId, through: BTreeSet<Partic
     Ok(Cut::default())
 }
 
-/// Sends requests to groups without waiting for responses. If a request gets lost, a timeout in the group has the same
-/// effect.
+/// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
+/// a timeout.
 fn send_all(groups: &Arc<dyn GroupClient>, asks: Asks) {
     for (at, cut) in asks {
         let ignore = Box::new(|_| {});
@@ -139,8 +139,8 @@ fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Partici
     found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
-/// Returns the groups of other keyspaces that can be the home group of a transaction in the `saved` groups. Only the
-/// home group knows whether such a transaction is committed.
+/// Returns the groups outside `saved` that may be the home group of a transaction in the groups being backed up
+/// (`saved`). Only the home group knows whether such a transaction is committed.
 fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
     let transactional: BTreeSet<Participant> = map.transactional_groups().collect();
     if transactional.is_disjoint(saved) {
@@ -383,12 +383,12 @@ impl BackupService {
         }))
     }
 
-    /// Returns the groups that take part in a cut: all `saved` groups, and each possible home group of their
-    /// transactions if that group has a primary.
+    /// Returns the groups that take part in a cut: the groups being backed up (`saved`), plus each possible home group
+    /// of their transactions that has a primary.
     ///
-    /// A home group without a primary commits nothing, so it is left out. The backup then fails only if a saved group
-    /// has an unresolved transaction with that home group. This function queries the groups before any group is paused,
-    /// so no transaction has to wait for an unresponsive group.
+    /// A home group without a primary cannot commit anything, so the cut omits it. The backup then fails only if a
+    /// group in `saved` has an unresolved transaction with that home group. This function probes the groups before any
+    /// is paused, so an unresponsive group does not delay transactions.
     async fn participants(
         &self,
         map: &ClusterMap,

@@ -1,14 +1,15 @@
 //! Assembles loss certificates from the reports of all nodes.
 //!
-//! The node that wins an epoch opens a certificate. The primary of the preceding epoch reports what was lost. If that
-//! epoch acknowledged nothing, an earlier primary must report instead. [`LossReports`] identifies that primary from the
-//! notes of all nodes.
+//! The node that wins an epoch opens a loss certificate. The primary of the preceding epoch reports which writes were
+//! lost. If that epoch acknowledged no write, an earlier primary must report instead. [`LossReports`] identifies that
+//! primary from the `EpochNote`s that all nodes send.
 //!
-//! - A loss record from the primary of an epoch is complete. It goes into the last certificate that needs that
-//!   primary's report, because later failovers replaced the log histories of the earlier certificates.
-//! - A loss record from any other replica covers only that replica's log, so it may be incomplete. It goes into the
-//!   next epoch's certificate, if the extent of that certificate's loss is still unknown. The same applies to a
-//!   complete record that no certificate needs.
+//! - A loss record from the primary of an epoch is complete. It is added to the newest certificate that needs that
+//!   primary's report. Older certificates do not get it, because later failovers replaced the log histories that they
+//!   describe.
+//! - A loss record from any other replica covers only that replica's log, so it may be incomplete. It is added to the
+//!   next epoch's certificate if that certificate's loss is not fully known yet. A complete record that no certificate
+//!   needs is handled the same way.
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
@@ -62,8 +63,9 @@ fn member(wire: GroupMember) -> Member {
 }
 
 impl GroupReport {
-    /// Adds a note about an epoch. Ignores unknown kinds of notes. The extent of a loss may then stay unknown, but is
-    /// never falsely reported as known.
+    /// Adds a node's note about an epoch: that it was empty, which replica won it, or that a replica never led it.
+    /// Unknown kinds of notes are ignored. This can leave the extent of a loss unknown, but never marks it as known by
+    /// mistake.
     fn note(&mut self, wire: EpochNote) {
         let epoch = Epoch(wire.epoch);
         match wire.note {
@@ -83,9 +85,9 @@ impl GroupReport {
             certificate.extent_known = self.reports.extent_known(*new);
             certificate.common = certificate.promotion.filter(|_| certificate.extent_known);
         }
-        // If several records describe the same old epoch, the one with the latest new epoch wins, because its loss was
-        // measured against a more recent log history. For the same new epoch, the record with the larger loss wins:
-        // after a crash, a node may report again and find a smaller loss.
+        // Sort so that the preferred record of an old epoch comes last and overwrites earlier ones. The latest
+        // `new_epoch` is preferred, because its loss was measured against the most recent log history. Ties go to the
+        // larger loss, because a node may report again after a crash and find a smaller one.
         self.records
             .sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
         let mut alone = Vec::new();
@@ -107,7 +109,8 @@ impl GroupReport {
         all
     }
 
-    /// Returns the last certificate with a known extent that needs the report of this epoch.
+    /// Returns the new epoch of the newest certificate that depends on the loss report of `epoch` and whose loss is
+    /// fully known.
     fn last_due_on(&self, epoch: Epoch) -> Option<Epoch> {
         let mut due = self.opened.iter().rev();
         let (new, _) = due.find(|(new, whole)| whole.extent_known && self.reports.due(**new) == epoch)?;
@@ -121,8 +124,8 @@ impl GroupReport {
     }
 }
 
-/// Copies a record into a certificate. If the certificate's extent is unknown, a record with a smaller loss is ignored.
-/// The record does not change `extent_known`.
+/// Copies a loss record into a certificate, keeping the certificate's `extent_known`. While the extent is unknown, a
+/// record that reports a smaller loss than the certificate is ignored.
 fn fill(certificate: &mut Certificate, record: Certificate) {
     let known = certificate.extent_known;
     if !known && record.acknowledged_lost < certificate.acknowledged_lost {

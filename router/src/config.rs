@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Configuration of a router. The TOML keys and the `FULCRUM__...` environment variables have the names of the fields.
+/// Configuration of a router. TOML keys and `FULCRUM__...` environment variables use the names of these fields.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RouterConfig {
@@ -24,8 +24,7 @@ pub struct RouterConfig {
     pub default_deadline: Duration,
     /// Maximum number of requests to groups in flight. Further requests are rejected as overload.
     pub requests_max: u32,
-    /// Maximum number of groups that open watches follow, summed over all watches. Further watches are rejected as
-    /// overload.
+    /// Maximum number of watched groups, summed over all open watches. Further watches are rejected as overloaded.
     pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,

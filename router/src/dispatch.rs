@@ -122,8 +122,8 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         }
         request.trace(self.span, first, attempts, &result);
         request.in_doubt = attempts.is_in_doubt();
-        // Release the in-flight count first: `done` may send the operations of a split request again, and they are
-        // counted again.
+        // Release the in-flight count before calling `done`. If `done` splits the request and resends its operations,
+        // they would otherwise be counted twice.
         drop(self.in_flight);
         (self.done)(request, result);
     }

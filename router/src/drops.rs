@@ -7,7 +7,7 @@
 //! 1. The cluster map hides the keyspace from clients. From then on the drop survives a crash of this router: every
 //!    router runs [`KeyspaceDrops::follow`], which finishes such drops.
 //! 2. An entry in each group's log closes the group. The group then prepares and commits no more transactions.
-//! 3. When no group has unresolved commits, all groups are removed from the map, which keeps a note that they were
+//! 3. When no group has unresolved commits, the router removes all groups from the cluster map and marks them there as
 //!    drained. Participants that are still in doubt then know that the transaction was not committed, and abort it.
 
 use fulcrum_common::ClusterMap;
@@ -57,8 +57,9 @@ pub(crate) struct KeyspaceDrops {
 }
 
 impl KeyspaceDrops {
-    /// Removes a hidden keyspace once its transactions are resolved. Returns the map without it. Several routers may do
-    /// this at the same time. Gives up at `until`, even if groups do not answer.
+    /// Completes the drop of a keyspace that is already hidden from clients, once its transactions are resolved.
+    /// Returns the cluster map without the keyspace. Several routers may run this at the same time. Gives up at
+    /// `until`, even if groups do not answer.
     pub(crate) async fn finish(&self, keyspace: KeyspaceId, until: Instant) -> Result<Arc<ClusterMap>, DropError> {
         let mut why = DropError::Late;
         let attempts = async {
@@ -80,7 +81,7 @@ impl KeyspaceDrops {
         Ok(self.store.finish_drop(keyspace, true).await?)
     }
 
-    /// Finishes incomplete drops of all routers, forever.
+    /// Runs forever and periodically completes unfinished keyspace drops, regardless of which router began them.
     pub(crate) async fn follow(self) {
         loop {
             let pause_ms = FOLLOW_EVERY_MS / 2 + random_u64() % FOLLOW_EVERY_MS;
@@ -100,7 +101,8 @@ impl KeyspaceDrops {
         }
     }
 
-    /// Succeeds if no group of the keyspace can commit anything any more, and every commit of these groups is resolved.
+    /// Closes the keyspace's groups to new commits. Succeeds once all participants have resolved every transaction that
+    /// these groups committed.
     async fn drain(&self, map: &ClusterMap, keyspace: KeyspaceId) -> Result<(), DropError> {
         let transactional = map
             .keyspace(keyspace)

@@ -4,7 +4,7 @@
 //!
 //! - `service` decodes it and determines its deadline.
 //! - `dispatch` finds the group in the [view](fulcrum_common::routing::RoutingView) and sends the request to a replica
-//!   that can serve the requested level. After an error it retries as the routing decision table says.
+//!   that can serve the requested level. After an error, it follows the retry policy in `routing::Attempts`.
 //! - The streams of [`fulcrum_common::routing`] carry the request in batches, one long-lived stream per shard-node.
 //! - `proof` checks that the receipt of the response proves the requested guarantees.
 //!

@@ -162,8 +162,9 @@ impl Metrics {
         request_metrics.latency.observe(completed.took.as_secs_f64());
         match result {
             Ok(reply) => {
-                // Operations of a coalesced request that failed individually are sent again alone and counted then. A
-                // malformed response may report more errors than there were operations.
+                // Count only the successful operations. Failed operations of a coalesced request are resent
+                // individually and counted then. The subtraction saturates, because a malformed response may report
+                // more errors than operations.
                 request_metrics
                     .ok
                     .inc_by(requests.saturating_sub(reply.errors().len() as u64));
@@ -212,8 +213,8 @@ impl Metrics {
         self.receipts_violated.with_label_values(&[reason.name()]).inc();
     }
 
-    /// Counts a new watch. Returns the gauge to decrement when the watch ends, because the keyspace's series may have
-    /// been replaced by then.
+    /// Counts a new watch and returns the gauge that it incremented. Decrement this same gauge when the watch ends,
+    /// because the keyspace's metric series may have been replaced by then.
     pub(crate) fn watch_begins(&self, keyspace: &str) -> IntGauge {
         let open = self.watches.with_label_values(&[keyspace]);
         open.inc();

@@ -283,7 +283,8 @@ impl KvService {
         }
     }
 
-    /// Coalesces a write with others. An invalid write is sent alone, so that the error affects no other operation.
+    /// Adds a write to a coalesced request. An invalid write is sent alone, so that its error affects no other
+    /// operation.
     #[expect(clippy::too_many_arguments, reason = "the context of an operation")]
     fn coalesce_write(
         &self,
@@ -427,7 +428,8 @@ fn single_get(view: &RoutingView, id: u64, get: v1::GetRequest, until: Instant) 
     })
 }
 
-/// Starts the span of an operation. It belongs to the client's trace or may start a new one.
+/// Starts the span of an operation. The span joins the client's trace. If the client sent no trace context, the span
+/// may start a new trace.
 fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
     let mut span = trace::begin(SpanSide::Server, "fulcrum.v1.Kv/Pipeline", asked_by);
     span.set_rpc("fulcrum.v1.Kv", "Pipeline");

@@ -42,15 +42,15 @@ impl PromotionCommand {
 pub(crate) struct PrimaryChange {
     pub(crate) group: GroupId,
     pub(crate) command: PromotionCommand,
-    /// Only a primary with a later epoch completes the change.
+    /// The change is complete only when the group has a primary in an epoch later than this one.
     pub(crate) after: Epoch,
     /// The node that should become primary, if a particular one is required.
     pub(crate) wanted: Option<NodeId>,
 }
 
 impl AdminService {
-    /// Requests the change until the group has a new primary. Fails if the first request fails. Ignores errors from
-    /// retries, because the change may already be in progress.
+    /// Repeats the request for the change until the group has a new primary. Fails if the first request fails. Ignores
+    /// errors of later requests, because the change may already be in progress.
     pub(crate) async fn until_led(
         &self,
         primary_change: &PrimaryChange,

@@ -222,7 +222,7 @@ fn write_claims(options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationR
     (by.count() < needed || !by.contains(claims.replica)).then_some(ViolationReason::Acknowledgements)
 }
 
-/// Checks the level of a write, or of the lookup of its outcome.
+/// Checks the consistency level in the receipt of a write or of a write-outcome lookup.
 fn write_level(options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationReason> {
     (!reaches(claims.achieved, options.mode.level_of_writes())).then_some(ViolationReason::Level)
 }
@@ -251,8 +251,8 @@ fn is_proved(claims: &Claims, seen: Option<LogPosition>) -> bool {
     }
 }
 
-/// Returns whether `at` is behind the position that the session has seen. Along a history, neither the index nor the
-/// epoch ever decreases, so `at` is behind if either is lower.
+/// Returns whether `at` is behind the position that the session has seen. Neither index nor epoch ever decreases in a
+/// log, so `at` is behind if its index or its epoch is lower.
 fn is_behind(at: LogPosition, seen: Option<LogPosition>) -> bool {
     let seen = seen.filter(|seen| seen.index > Index::ZERO);
     seen.is_some_and(|seen| at.index < seen.index || at.epoch < seen.epoch)

@@ -142,8 +142,8 @@ pub(crate) fn outcome(
     })
 }
 
-/// Creates a write request to one group. It can be repeated safely: it carries the client's idempotency key, or
-/// `Dispatch` adds the router's own.
+/// Creates a write request to one group. The request is safe to retry: it carries the client's idempotency key, or
+/// `Dispatch` adds a router-issued key.
 pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> RoutedRequest {
     RoutedRequest {
         keyspace,

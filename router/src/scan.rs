@@ -194,8 +194,8 @@ impl Scan {
     }
 }
 
-/// Merges the parts in key order, up to the smallest last key of an incomplete part. Returns the rows and whether they
-/// cover the whole range.
+/// Merges the groups' rows in key order. If some groups returned only part of the range, the result ends at the
+/// smallest of their last keys. Returns the rows and whether they cover the whole range.
 fn merge(parts: Vec<GroupRows>) -> (Vec<(Bytes, Versioned)>, bool) {
     let complete_up_to = parts
         .iter()

@@ -52,8 +52,8 @@ impl KvService {
         requests::keyspace(&self.dispatch.table.view(), name).cloned()
     }
 
-    /// Waits until the router has a cluster map at least as new as the version that the session has seen. An older map
-    /// can lack a keyspace that the session has used.
+    /// Waits until the router's cluster map has at least version `seen`, the newest version that the session has seen.
+    /// An older map can lack a keyspace that the session has used.
     pub(crate) async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
         self.dispatch.table.catch_up(seen, until).await
     }
@@ -149,7 +149,8 @@ pub(crate) fn unexpected(answer: &Answer) -> RequestError {
     }
 }
 
-/// Starts the span of a call. It belongs to the caller's trace or may start a new one.
+/// Starts the span of a call. The span joins the caller's trace. If the caller sent no trace context, the span may
+/// start a new trace.
 fn begin<T>(request: &Request<T>, name: &'static str, method: &'static str) -> Span {
     let mut span = trace::begin(SpanSide::Server, name, wire::trace::from_metadata(request.metadata()));
     span.set_rpc("fulcrum.v1.Kv", method);

@@ -1,7 +1,7 @@
 //! The `fulcrum` command line for the end-to-end tests of the services.
 //!
-//! This is an example because Cargo builds a package's examples with its tests, but does not build the binaries of
-//! other packages.
+//! This program is a Cargo example, because Cargo builds a package's examples with its tests but does not build the
+//! binaries of other packages.
 
 use std::process::ExitCode;
 

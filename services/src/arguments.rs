@@ -99,7 +99,7 @@ pub struct CommonArgs {
     /// Private key of the certificate (PEM)
     #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Certificate of the authority that signs all processes and clients (PEM)
+    /// Certificate of the authority that signs the certificates of all processes and clients (PEM)
     #[arg(long, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
     /// Log filter: `info`, or levels by module as in `info,fulcrum_router=debug`
@@ -111,8 +111,8 @@ pub struct CommonArgs {
 }
 
 impl CommonArgs {
-    /// Converts the arguments to settings. `section` is the service's own section, `cluster_id` the key of the
-    /// cluster's name.
+    /// Converts the arguments to settings. `section` is the service's own section of the settings. `cluster_id` is the
+    /// key of the setting that holds the cluster's name.
     fn overrides(&self, section: &str, cluster_id: &str) -> Overrides {
         let insecure = self.insecure_listen.then_some(true);
         let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());

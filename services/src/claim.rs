@@ -8,8 +8,8 @@
 //! paused or disconnected.
 //!
 //! A copy of a directory has the same id but a different `Place`. A process that uses the copy must wait until the
-//! previous process's lease expires. A restart with the same id and `Place` needs no wait: holding the directory's lock
-//! proves that the previous process is dead.
+//! previous process's lease expires. A process that restarts with the same id and `Place` does not wait. It holds the
+//! directory's lock, which proves that the previous process is dead.
 //!
 //! Out of scope: messages that a fenced process still sends to its peers before it ends. Replication checks the data
 //! ids.
@@ -110,7 +110,8 @@ impl Claim {
             let put = Op::put(self.key.clone(), record.clone());
             match metadata.txn(unchanged, vec![put]).await {
                 Ok(TxnOutcome::Succeeded { revision }) => return Ok(Taken::Ours(self.at(revision))),
-                // Read the record again. It shows whether the write was applied.
+                // The write failed or its outcome is unknown. The next iteration reads the record again to see whether
+                // the write was applied.
                 Ok(TxnOutcome::Failed { .. }) | Err(MetadataError::Unknown(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -141,7 +142,8 @@ impl Claim {
         )
     }
 
-    /// Returns the reason if the directory no longer belongs to the node.
+    /// Checks whether the directory has lost its claim on the node number. Returns the reason if it has, otherwise
+    /// `None`.
     ///
     /// A missing record means that etcd has lost its data, not that another directory replaced this one. The node keeps
     /// running, but cannot change metadata until etcd's data is restored.

@@ -53,7 +53,7 @@ pub struct OwnCluster {
     data_dir: PathBuf,
     /// Duration of a node's lease. A dead process may still hold one for this long.
     lease: Duration,
-    /// When this process began to wait for the lease of another process with the same data.
+    /// When this process began to wait for another process's lease to expire. That process has the same directory id.
     waiting_since: OnceLock<Instant>,
     checked: OnceCell<Compare>,
     refused: watch::Sender<Option<String>>,
@@ -128,7 +128,8 @@ impl OwnCluster {
             Taken::Rejected(reason) => Err(self.refuse(reason)),
             Taken::Alive => {
                 let since = *self.waiting_since.get_or_init(Instant::now);
-                // The lease should have expired by now. Another running process must have renewed it.
+                // If the other process's lease outlasts a full lease period, that process is still running and renewing
+                // it.
                 match since.elapsed() > self.lease + LEASE_SLACK {
                     true => Err(self.refuse(COPIED.to_owned())),
                     false => Err(MetadataError::Unavailable(self.claim.leased())),
@@ -257,8 +258,8 @@ impl Metadata for OwnCluster {
     }
 }
 
-/// Converts `Unknown` from the ownership check to `Unavailable`. The caller's own write was either not sent or
-/// rejected, so it was certainly not applied.
+/// Converts an `Unknown` error of the claim check to `Unavailable`. When that check fails, the caller's own write was
+/// either not sent or rejected, so it was certainly not applied.
 fn not_applied(error: MetadataError) -> MetadataError {
     match error {
         MetadataError::Unknown(reason) => MetadataError::Unavailable(reason),

@@ -72,7 +72,8 @@ pub struct CoordinatorSettings {
 impl Default for ShardNodeSettings {
     fn default() -> Self {
         Self {
-            // 0 is invalid, so operators must choose a number. Each number may exist only once in a cluster.
+            // The default node number 0 is invalid, so operators must choose one. Each number must be unique in the
+            // cluster.
             shard_node: ShardNodeConfig {
                 node: 0,
                 ..ShardNodeConfig::default()

@@ -23,7 +23,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 const VALUE_BYTES: usize = 100;
-/// Entries per batch. A busy node collects about as many during one fsync.
+/// Log entries per batch. A busy node accumulates about this many entries during one fsync.
 const PER_BATCH: u64 = 512;
 const CLIENTS: u64 = 64;
 const READS: u64 = 300_000;

@@ -35,7 +35,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// A call to the metadata store.
 #[derive(Debug)]
 pub(crate) enum Call {
-    /// The result arrives as [`Event::CasOutcome`].
+    /// Changes a group's configuration by compare-and-swap. The result arrives as [`Event::CasOutcome`].
     CompareAndSwap {
         group: GroupId,
         attempt: CasId,
@@ -47,7 +47,8 @@ pub(crate) enum Call {
     ReadConfiguration { group: GroupId },
     /// The result arrives as [`Event::LeaseGone`] if the node has no lease. Otherwise no event follows.
     ReadLease { group: GroupId, node: NodeId },
-    /// No event follows. If the write fails, the next version replaces it.
+    /// Writes this node's disk version to the metadata store. No event follows. A failed write is not retried, because
+    /// the next version replaces it.
     RecordDiskVersion { version: u64 },
 }
 
@@ -161,7 +162,7 @@ impl Cluster {
     /// Revokes the node's lease in the metadata store. Waits at most `within` for the revocation.
     pub(crate) async fn leave(&self, within: Duration) {
         self.leaving.cancel();
-        // After a timeout, the lease expires by itself.
+        // Ignore a timeout, because the lease then expires by itself.
         let _ = tokio::time::timeout(within, self.left.cancelled()).await;
     }
 }
@@ -405,8 +406,8 @@ fn outcome_of<T>(result: &Result<T, StoreError>) -> &'static str {
     }
 }
 
-/// Converts the result for the replication core. All errors count as an unknown outcome, even errors that changed
-/// nothing. The core then reads the configuration again.
+/// Converts the result of a compare-and-swap into the `CasOutcome` for the replication core. Every error counts as an
+/// unknown outcome, even if it changed nothing. The core then reads the configuration again.
 fn cas_outcome(group: GroupId, result: Result<CasResult, StoreError>) -> CasOutcome {
     match result {
         Ok(CasResult::Won(configuration)) => CasOutcome::Won(configuration),

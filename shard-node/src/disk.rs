@@ -40,7 +40,7 @@ impl DiskSpace {
 
 #[derive(Default)]
 struct SpaceReading {
-    /// `None` before the first measurement, and after a failed one.
+    /// The last measured disk space. `None` before the first measurement, and after a failed one.
     found: Option<DiskSpace>,
     measuring: bool,
     next: Mono,
@@ -277,7 +277,7 @@ mod tests {
         clock.advance(Duration::from_secs(2));
         watch.run_probe();
         assert!(directory.path().join(PROBE_FILE).exists() && watch.is_healthy(clock.now().mono));
-        // A probe fails in a deleted directory.
+        // Delete the directory, so that the next probe fails and the disk counts as unhealthy.
         drop(directory);
         watch.run_probe();
         assert!(!watch.is_healthy(clock.now().mono));

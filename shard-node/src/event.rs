@@ -51,7 +51,7 @@ pub enum Event {
         /// Id of the request.
         id: RequestId,
     },
-    /// The storage completed a batch, or failed.
+    /// The storage writer finished a batch of writes, successfully or with an error.
     BatchDone(BatchDone),
     /// The response to an [`Output::Call`], or an error if none came before the deadline.
     Answered {
@@ -100,12 +100,12 @@ pub enum Event {
     /// This node is about to stop. It transfers its primary roles, and leaves each in-sync set that has enough other
     /// members.
     Drain,
-    /// An operator forces this replica to become primary, because all replicas with the data ids in the group's
-    /// configuration are lost.
+    /// An operator forces this replica to become primary, because all members listed in the group's configuration have
+    /// lost their data.
     ForcePromotion {
         /// The group.
         group: GroupId,
-        /// Version of the configuration whose members are known to be lost.
+        /// Version of the configuration whose members are known to have lost their data.
         checked: ConfigVersion,
     },
 }
@@ -186,9 +186,10 @@ pub struct FailoverPhases {
     pub detect: Duration,
     /// From the start of the campaign until this replica becomes primary.
     pub fence: Duration,
-    /// From becoming primary to the commit of all inherited entries and of the first entry in its own epoch.
+    /// Time from becoming primary until the new primary has committed all inherited entries and the first entry of its
+    /// own epoch.
     pub catch_up: Duration,
-    /// From that commit to the first acknowledged client write.
+    /// Time from the end of `catch_up` until the new primary acknowledges its first client write.
     pub first_acknowledgement: Duration,
 }
 
@@ -235,7 +236,7 @@ pub enum Observation {
         group: GroupId,
         /// The group's epoch.
         epoch: Epoch,
-        /// All phases.
+        /// Durations of all failover phases.
         phases: FailoverPhases,
     },
     /// A replica left the in-sync set.
@@ -325,7 +326,8 @@ pub enum Observation {
         group: GroupId,
         /// Time spent waiting.
         took: Duration,
-        /// True if the request failed with an error that tells the caller to retry. False if it was proposed again.
+        /// True if the wait timed out, so the request failed with a retryable error. False if the request was proposed
+        /// again after the wait.
         timed_out: bool,
     },
     /// This home group committed a transaction. Only the group's primary reports this event.

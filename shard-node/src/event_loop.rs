@@ -127,12 +127,12 @@ impl EventLoop {
         for submission in inbox_batch.requests.drain(..taken) {
             unreleased += submission.request.operation.requests();
             self.request(now, submission);
-            // Release the responses while their data is still in the processor's caches. An iteration can evaluate
+            // Send the finished responses now, while their data is still in the CPU caches. One iteration can evaluate
             // hundreds of reads.
             if unreleased >= REQUESTS_PER_RELEASE {
                 unreleased = 0;
-                // Refresh `now`, so that later requests of this iteration do not see an earlier time than `release`
-                // did.
+                // Read the clock into `now` for `release`. The remaining requests of this iteration use the same
+                // reading, so time never goes back for the node.
                 now = self.clock.now();
                 self.node.release(now, &mut self.outputs);
                 end = end.or(self.run_outputs());
@@ -147,7 +147,8 @@ impl EventLoop {
         if std::mem::take(&mut inbox_batch.tick) {
             self.tick(now);
         }
-        // Read the clock again. Reads are released only if their lease is still valid after their evaluation.
+        // Read the clock again, because a read's response may be sent only if the lease is still valid after the read
+        // was evaluated.
         now = self.clock.now();
         let batch = self.node.open_batch();
         if self.node.end_iteration(now, &mut self.outputs) {
@@ -261,7 +262,8 @@ impl EventLoop {
     }
 }
 
-/// Number of queued submissions that the next iteration takes. A coalesced request counts as the requests in it.
+/// Returns how many queued submissions the next iteration takes. A coalesced submission counts towards
+/// `REQUESTS_PER_ITERATION` once for each request that it contains.
 fn iteration_share(requests: &VecDeque<Submission>) -> usize {
     let mut room = REQUESTS_PER_ITERATION;
     let fits = |submission: &&Submission| {

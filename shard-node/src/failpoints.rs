@@ -13,8 +13,8 @@
 //! The node writes the active faults to a file with the same name and the extension `.seen`. `set sync stall` means
 //! that the fault is active. `met sync stall` means that it has affected an fsync.
 //!
-//! Fsync faults take effect between the storage writer and the node. As with a real fault, the data may be on disk
-//! although the fsync failed.
+//! Fsync faults are injected into the storage writer's completion callback, after the real fsync. As with a real fault,
+//! the data may be on disk although the fsync reported a failure.
 
 use crate::storage::{BatchDone, Notifier, StorageError};
 use fulcrum_common::Clock;
@@ -61,7 +61,8 @@ pub(crate) struct Failpoints {
     refused: AtomicU64,
 }
 
-/// Polls the failpoint file. Dropping the watcher ends the fsync faults, but does not reset the wall clock offset.
+/// Handle of the task that polls the failpoint file. Dropping it ends the fsync faults, but does not reset the wall
+/// clock offset.
 pub(crate) struct FailpointWatcher {
     failpoints: Arc<Failpoints>,
     _task: AbortOnDropHandle<()>,

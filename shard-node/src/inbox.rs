@@ -332,7 +332,8 @@ mod tests {
         let mut batch = InboxBatch::default();
         inbox.take(&mut batch).await;
         assert_eq!(batch.len(), 3);
-        // Of the 4 outstanding requests that the limit allows, 3 are in use.
+        // The limit is 4 outstanding requests and 3 are outstanding, so the inbox accepts one more and rejects the
+        // next.
         assert!(submit(&inbox).is_ok());
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
         inbox.done(2);

@@ -7,8 +7,8 @@ const MIB: u64 = 1024 * 1024;
 
 /// The smallest value of the `memory` setting at which the storage engine works well.
 pub(crate) const MEMORY_MIN: ByteSize = ByteSize(32 * MIB);
-/// Default share of the available memory, as a divisor. Requests, logs, connections and the system's file cache need
-/// the rest.
+/// The default of `memory` is the available memory divided by this number. Requests, logs, connections and the system's
+/// file cache need the rest.
 const DEFAULT_SHARE: u64 = 4;
 
 /// Upper limit for applied state that is not written yet. A restart rebuilds this state from the log, so a higher limit
@@ -29,9 +29,10 @@ pub fn default_memory(nodes: u64) -> ByteSize {
 /// Memory limit of each part, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// Applied state that is not written yet. The same amount can be in flight to the disk.
+    /// Limit for applied state that is not yet written to disk. The same amount again can be in the process of being
+    /// written.
     pub(crate) applied_state: usize,
-    /// Decoded records.
+    /// Limit for the cache of decoded records.
     pub(crate) hot_records: usize,
     /// Block cache and memtables.
     pub(crate) engine: FjallOptions,

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 
 /// Timeout for a primary to confirm that it has started to transfer its role.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of consecutive failed checks after which the core restarts its timers for nodes without a lease.
+/// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
+/// node has been without a lease.
 const LOOKS_MISSED: u32 = 5;
 
 /// Runs placement on this node.
@@ -56,8 +57,8 @@ impl Placer {
                     self.act(&store, &backends, placement, leader, &view).await;
                 }
                 Ok(None) => acting = self.rest(),
-                // Without the cluster state, placement changes nothing. The core detects a long gap between successful
-                // reads.
+                // Placement changes nothing without the cluster state. No reset is needed here, because the placement
+                // core itself detects a long gap between successful reads.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the cluster state; placement pauses until the next check")
                 }

@@ -123,7 +123,7 @@ impl NodeRuntime {
                 end = work(tasks, event_loop, &orders, node, hand_over) => end,
             }
         });
-        // Do not wait for a disk probe that hangs.
+        // Shut down without waiting for blocking tasks, because a disk probe may hang.
         runtime.shutdown_background();
         result
     }
@@ -185,7 +185,8 @@ impl Holds {
         if shared.clone().any(|group| group.core.role == Role::Primary) {
             return Holds::Leads;
         }
-        // A voter stays in the configuration while it is down, and writes do not wait for it.
+        // Ignore `raft` and `paxos` groups. A voter stays in the configuration while it is down, and writes do not wait
+        // for it.
         let counted = |group: &GroupStatus| !group.mode.is_voting() && group.core.configuration.is_in_sync(node);
         match shared.any(counted) {
             true => Holds::Counted,
@@ -215,7 +216,7 @@ async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
             tokio::time::sleep(DRAIN_CHECK_EVERY).await;
         }
     };
-    // After a timeout, `holds` has the last known role.
+    // Ignore a timeout. `holds` then contains the node's last known role, which selects the warning below.
     let _ = tokio::time::timeout(within, free).await;
     match holds {
         Holds::Leads => tracing::warn!(

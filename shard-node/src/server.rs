@@ -31,7 +31,7 @@ impl ShardNode {
     /// groups when it reaches the store.
     ///
     /// # Errors
-    /// The setting, port or directory that cannot be used, and what to do about it.
+    /// The error names the setting, port or directory that cannot be used, and says how to fix it.
     pub async fn start(
         config: ShardNodeConfig,
         metadata: Arc<dyn Metadata>,
@@ -186,7 +186,7 @@ impl RunningShardNode {
     /// Waits until the thread has ended. All its sockets and locks are then released.
     async fn join(&mut self) {
         let _ = self.ended().await;
-        // The node has ended, so this does not block for long.
+        // The node has already stopped, so joining its thread does not block for long.
         self.thread.join();
     }
 }

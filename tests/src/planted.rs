@@ -1,4 +1,5 @@
-//! The planted bug of a simulation run. Without the feature `planted-bugs` there is none.
+//! Selects the bug that is deliberately injected into a simulation run, to test that the simulation detects it. Without
+//! the feature `planted-bugs`, no bug is injected.
 
 use fulcrum_replication::ordered::OrderedReplica;
 #[cfg(feature = "planted-bugs")]
@@ -13,7 +14,7 @@ use fulcrum_two_phase::planted::Bug as CoordinatorBug;
 #[cfg(feature = "planted-bugs")]
 use fulcrum_types::Mode;
 
-/// The bug of a run, if any.
+/// The deliberately injected bug of a simulation run, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlantedBug {
     /// A bug in the protocol core.
@@ -122,7 +123,8 @@ impl PlantedBug {
         self.coordinator.is_some() || self.node.is_some_and(|bug| PARTICIPANT_BUGS.contains(&bug))
     }
 
-    /// Returns the mode that is needed to find the bug, or `None` if the default plans find it.
+    /// Returns the replication mode in which the simulation must run to find this bug, or `None` if runs with default
+    /// options find it.
     #[must_use]
     pub fn mode(self) -> Option<Mode> {
         match self.core? {

@@ -1,5 +1,5 @@
-//! All wall clocks are wrong by the same number of hours and are then corrected. Clients must be able to write
-//! afterwards, and no write may be applied twice.
+//! Tests runs in which all wall clocks jump by the same number of hours and are later corrected. Clients must be able
+//! to write afterwards, and no write may be applied twice.
 
 use fulcrum_tests::planted::PlantedBug;
 use fulcrum_tests::sim::faults::Fault;

@@ -17,7 +17,8 @@ fn crash_point_scripts_print_their_expected_output() {
     story::run_scripts("crash_points", |path, printed, world| {
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
         let of = row(name).to_uppercase();
-        // Derive the row from the groups' records at the time of the crash, instead of trusting the script's name.
+        // Check that the script hit the crash point that its file name claims. The actual crash point is derived from
+        // the groups' transaction records at the time of the crash.
         if !world.record.rows.keys().any(|hit| row(hit) == of) {
             return Err(format!("no crash at this crash point, only at {:?}", world.record.rows));
         }
@@ -31,9 +32,9 @@ fn crash_point_scripts_print_their_expected_output() {
     assert!(missing.is_empty(), "crash points without a script: {missing:?}");
 }
 
-/// Bugs that a single commit with a crash cannot reveal. They affect backups, reads, versions, old transactions,
-/// coalesced writes, conditions, several coordinators or reused ids. The simulation and the core's golden scripts find
-/// these bugs.
+/// Planted bugs that the crash point scripts cannot detect, because a single commit with a crash does not trigger them.
+/// They affect backups, reads, versions, old transactions, coalesced writes, conditions, several coordinators or reused
+/// ids. The simulation and the core's golden scripts find these bugs.
 #[cfg(feature = "planted-bugs")]
 const NOT_OF_CRASHES: [&str; 14] = [
     "node CoalescedPastLocks",
@@ -52,7 +53,8 @@ const NOT_OF_CRASHES: [&str; 14] = [
     "coordinator TrustFailedCondition",
 ];
 
-/// Every other bug of coordinators and participants must change the output of at least one script.
+/// Every planted coordinator or participant bug that is not in `NOT_OF_CRASHES` must change the output of at least one
+/// crash point script.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn every_planted_bug_changes_the_output_of_a_script() {

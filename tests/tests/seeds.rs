@@ -40,10 +40,11 @@ fn transaction_seeds_that_found_bugs_pass() {
     assert!(kept_seeds_pass(choice) > 0);
 }
 
-/// A learner decided on a forced start with an old configuration, and carried it out against a newer one.
+/// Regression test: a learner decided on a forced start based on an old configuration, but executed it after the
+/// configuration had changed.
 ///
-/// The groups of this seed lose four disks and serve few operations, so the seed does not fit `seeds.txt`. Its
-/// loss certificates show that the run still has many failovers.
+/// This seed is not in `seeds.txt`, because its groups lose four disks and complete too few operations for that list's
+/// check. The test counts loss certificates to confirm that the run still has many failovers.
 #[test]
 fn seed_with_a_forced_start_on_an_old_configuration_passes() {
     let report = run(43808, PlanOptions::default(), PlantedBug::default(), false);

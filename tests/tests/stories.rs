@@ -31,7 +31,8 @@ fn world(mode: Mode, change: impl FnOnce(&mut Plan)) -> World {
     let mut world = World::new(plan, PlantedBug::default(), false);
     world.begin();
     world.run_until(2 * SEC);
-    // Voting groups add their voters one by one.
+    // Wait until all replicas are in sync. `raft` and `paxos` groups can take longer, because they add their voters one
+    // at a time.
     world.wait("start", 10 * SEC, World::is_settled);
     assert_eq!(world.failure, None);
     world
@@ -58,7 +59,7 @@ fn partition_node(world: &mut World, node: NodeId) {
     }
 }
 
-/// Returns the maximum duration of a failover.
+/// Returns the time limit that these tests allow for a failover.
 fn soon(world: &World) -> Time {
     20 * world.plan.options.grace.as_nanos() as Time
 }
@@ -110,7 +111,7 @@ fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
     let mut world = world(Mode::Async, |plan| plan.load.reads = 10);
     let old = primary(&world);
     partition_node(&mut world, old);
-    // The primary continues to acknowledge writes while its lease is valid.
+    // Run for half a lease. The partitioned primary keeps acknowledging writes that its backups never receive.
     world.run_until(world.now + world.plan.options.lease.as_nanos() as Time / 2);
     world.power_off(old, 60 * SEC);
     await_failover(&mut world, old);

@@ -1,4 +1,4 @@
-//! Watches during all simulated faults. No change may be missing, duplicated or wrong.
+//! Tests watches under all simulated faults. No change may be missing, duplicated or wrong.
 
 use fulcrum_tests::planted::PlantedBug;
 use fulcrum_tests::sim::plan::{Plan, PlanOptions, Profile};

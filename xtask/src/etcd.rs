@@ -24,7 +24,7 @@ const PACKAGE: Package = Package {
 /// Whether tests can use etcd.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Etcd {
-    /// etcd is where the tests look for it.
+    /// etcd is available at a location that the tests search.
     There,
     /// The tests that need etcd are skipped, for this reason.
     LeftOut(String),

@@ -2,8 +2,8 @@
 //!
 //! The image gets two tags: the version, and the version with the commit (and `-dirty` if the working tree has
 //! changes). If docker cannot pull the base image, debootstrap builds one from Debian's packages, under the same name.
-//! This needs root. The compiler's image has no such replacement: use `--binaries` with programs that are already
-//! built.
+//! This needs root. If docker cannot pull the image with the Rust compiler, use `--binaries` with programs that are
+//! already built.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

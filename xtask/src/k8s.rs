@@ -46,7 +46,7 @@ pub(crate) struct K8sArgs {
 
 #[derive(Subcommand)]
 enum K8sCommand {
-    /// Build Kubernetes if necessary, start the cluster and load the image. Repeats only the missing steps
+    /// Build Kubernetes if necessary, start the cluster and load the image. Skips steps that are already done
     Up {
         /// Do not ask before changing this machine
         #[arg(long)]
@@ -134,7 +134,7 @@ fn up(yes: bool) -> Result<u8> {
     )
 }
 
-/// Asks for confirmation at a terminal. Scripts continue without it.
+/// Asks for confirmation. Returns `true` without asking if standard input is not a terminal.
 fn agreed() -> Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

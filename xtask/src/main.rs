@@ -1,7 +1,7 @@
 //! `cargo xtask`: commands that test, check, fix and measure the workspace.
 //!
 //! The commands need only the Rust toolchain, unless their help says otherwise. A change is ready when `test` and
-//! `verify` pass. Neither changes a source file. The exit code of a failed child process becomes that of the command
+//! `verify` pass. Neither changes a source file. If a child process fails, the command exits with the child's exit code
 //! ([`process`]).
 //!
 //! Reading order: [`tasks`] implements the most common commands, [`report`] prints their steps, [`policy`] and [`tidy`]
@@ -64,7 +64,7 @@ enum Command {
         after_help = "`cargo xtask fix` fixes format and some clippy warnings. The dependency policy is in deny.toml."
     )]
     Verify,
-    /// Check module docs, file length, unfinished work, words, and links in documents
+    /// Check module docs, file length, unfinished work, wording, and links in documents
     Tidy,
     /// Format the sources and apply the fixes that clippy suggests
     Fix,

@@ -69,7 +69,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     })?;
     let mut built = 1;
     report.step("build", || {
-        // The test of `cargo xtask cluster` uses the programs without planted bugs.
+        // Also build the programs without planted bugs, because the test of `cargo xtask cluster` runs them.
         programs(false)?;
         built = process::run(cargo(&ALL_TESTS).arg("--no-run"))?;
         Ok(built)

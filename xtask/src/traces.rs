@@ -12,7 +12,7 @@ use crate::workspace::{cargo, root};
 
 /// Exit code if Python is missing.
 const NO_PYTHON: u8 = 3;
-/// Tells the tests which Python runs the collectors.
+/// Environment variable that tells the tests which Python interpreter runs the collectors.
 const VARIABLE: &str = "FULCRUM_TEST_COLLECTOR";
 
 pub(crate) const HELP: &str = "\

@@ -38,8 +38,9 @@ pub(crate) fn remove_folder(folder: &Path) -> Result<()> {
 
 /// Returns a command for the same `cargo` that started this program. The command runs in the root of the workspace.
 ///
-/// Cargo sets variables that describe the package `xtask`. This function removes them, because the build script of
-/// `ring` watches them. Otherwise, every build by `xtask` would recompile `ring` and all crates that use it.
+/// Cargo sets environment variables that describe the package `xtask`. This function removes them, because the build
+/// script of `ring` reruns when they change. Otherwise, every build by `xtask` would recompile `ring` and all crates
+/// that use it.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root()).args(arguments);
@@ -144,7 +145,8 @@ impl Metadata {
 mod tests {
     use super::*;
 
-    /// Cargo runs this test, so the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables are set.
+    /// The command that `cargo()` returns must not inherit the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables. They are
+    /// set here, because Cargo runs this test.
     #[test]
     fn cargo_does_not_inherit_the_variables_of_this_package() {
         let inherited = || std::env::vars_os().filter(|(name, _)| describes_package(&name.to_string_lossy()));

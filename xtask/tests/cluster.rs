@@ -21,7 +21,7 @@ fn succeeds(command: &mut Command) -> String {
 impl World {
     fn new() -> Self {
         let programs = Path::new(env!("CARGO_BIN_EXE_xtask")).parent().unwrap().to_owned();
-        // This port differs from the default port and, most likely, from those of concurrent tests.
+        // Derive the port from the process id, to avoid the default port and most likely those of concurrent tests.
         let base_port = 20_000 + u16::try_from(std::process::id() % 190).unwrap() * 200;
         Self {
             folder: tempfile::tempdir().unwrap(),
@@ -61,7 +61,7 @@ impl World {
     }
 }
 
-/// Stops the processes of a failed test.
+/// Stops the cluster's processes even if the test fails.
 impl Drop for World {
     fn drop(&mut self) {
         self.cluster(&["down"]);
@@ -76,7 +76,7 @@ fn is_alive(pid: u64) -> bool {
 
 fn kill_at_once(pid: u64) {
     succeeds(Command::new("kill").args(["-9", &pid.to_string()]));
-    // The process ends shortly after the signal.
+    // Wait for the process to exit, because the signal takes effect asynchronously.
     while is_alive(pid) {
         std::thread::yield_now();
     }

@@ -114,7 +114,8 @@ fn a_signal_stops_the_grandchildren_too() {
         assert!(ready.is_some());
 
         signal(&child, sent);
-        // The pipe closes only when the grandchild has ended, too.
+        // Read the output until EOF to check that xtask's grandchild process has exited too. The grandchild holds the
+        // pipe open while it runs.
         let (sender, receiver) = mpsc::channel();
         thread::spawn(move || sender.send(output.read_to_end(&mut Vec::new()).is_ok()));
         assert_eq!(

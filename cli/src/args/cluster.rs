@@ -15,8 +15,9 @@ pub enum KeyspaceCommand {
     Create(KeyspaceCreateArgs),
     /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves
     ///
-    /// If min_in_sync or the default level has its default value, it follows the new mode and replication factor. A change
-    /// from sync or async waits until all replicas are in sync. To cancel it, run the command with the old values.
+    /// If min_in_sync or the default level is at its default, it changes to the default for the new mode and
+    /// replication factor. A change from sync or async waits until all replicas are in sync. To cancel the change, run
+    /// the command with the old values.
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
@@ -50,7 +51,7 @@ pub enum MetadataCommand {
     /// Repair a metadata store that was restored from a snapshot. Writes back the newest state that the nodes know
     #[command(after_help = "Example:\n  fulcrum metadata repair")]
     Repair {
-        /// Repair without the nodes that did not report. If such a node returns, it deletes keyspaces that only it knew
+        /// Repair even if some nodes did not report. If such a node returns, it deletes the keyspaces that only it knew
         #[arg(long)]
         force: bool,
     },
@@ -83,8 +84,8 @@ pub struct KeyspaceCreateArgs {
     /// [default: 1 in async keyspaces, otherwise a majority]
     #[arg(long, value_name = "N")]
     pub min_in_sync: Option<u32>,
-    /// Character that ends the partition key, the part of a key that selects its shard group [default: none, {tags}
-    /// mark it]
+    /// Character that ends the partition key, the part of a key that selects its shard group [default: none; the
+    /// partition key is the part in the first {...}, or else the whole key]
     #[arg(long, value_name = "CHAR")]
     pub delimiter: Option<String>,
     /// How long the outcomes of writes are kept for retries [default: 10m]
@@ -152,8 +153,8 @@ pub enum FailoverCommand {
         /// Only this keyspace
         keyspace: Option<String>,
     },
-    /// Write back what a failover lost, for keys that have not been written since. Without --yes, only shows what it
-    /// would do
+    /// Restore the writes that a failover lost, for keys that have not been written since. Without --yes, the command
+    /// only shows what it would do
     #[command(after_help = "Example:\n  fulcrum failover replay g3 --yes")]
     Replay(ReplayArgs),
     /// Make another replica the primary. This is a planned change and loses nothing
@@ -164,8 +165,8 @@ pub enum FailoverCommand {
         /// Node of the new primary, for example n2 [default: the most advanced backup]
         node: Option<String>,
     },
-    /// Start a group from one node's data after it has lost its in-sync set (sync, async) or a majority of
-    /// its voters (raft, paxos). Can lose acknowledged writes
+    /// Start a group from one node's data after the group has lost its in-sync set (sync, async) or a majority of its
+    /// voters (raft, paxos). Can lose acknowledged writes
     #[command(after_help = "Example:\n  fulcrum failover force g3 n2 --accept-loss")]
     Force {
         /// The group, for example g3

@@ -122,7 +122,7 @@ pub struct WatchArgs {
     /// Print the current values first, then the changes to them
     #[arg(long, conflicts_with = "from")]
     pub include_current: bool,
-    /// Also print the progress of each group, with a token to continue from there
+    /// Also print the progress of each group, with a token that resumes the watch at that point
     #[arg(long)]
     pub progress: bool,
     /// Stop after this many values and changes

@@ -201,7 +201,7 @@ pub enum Command {
     /// Run a whole cluster in this process until stopped
     #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]
     Dev(DevArgs),
-    /// Create, list, show and drop keyspaces
+    /// Create, list, show, alter and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
     /// Read a key
@@ -219,7 +219,7 @@ pub enum Command {
     /// Read keys in order
     #[command(after_help = "Example:\n  fulcrum scan users --prefix a --limit 20")]
     Scan(ScanArgs),
-    /// Print changes until stopped. Each change is printed once, in the order of its group
+    /// Print changes until stopped. Each change is printed once, in the log order of its shard group
     #[command(after_help = "Example:\n  fulcrum watch users --prefix a --include-current")]
     Watch(WatchArgs),
     /// Run transactions, and list, show or resolve unfinished ones

@@ -13,7 +13,7 @@ pub enum NodeCommand {
     Drain {
         /// The node, for example n2
         node: String,
-        /// Cancel the drain. What has moved stays on its new node
+        /// Cancel the drain. Replicas and primaries that have moved stay on their new nodes
         #[arg(long)]
         abort: bool,
         /// How long to wait. The drain continues after that
@@ -49,7 +49,7 @@ pub struct PlacementSetArgs {
     /// Maximum number of concurrent rebuilds in the cluster
     #[arg(long, value_name = "N")]
     pub rebuilds: Option<u32>,
-    /// Minimum interval between two moves of a primary that balance the load. 0s disables balancing
+    /// Minimum interval between two moves of primaries for load balancing. 0s disables balancing
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     pub rebalance_interval: Option<Duration>,
     /// How long balancing pauses after a failover

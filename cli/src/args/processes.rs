@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Arguments of `fulcrum demo`.
 #[derive(Clone, Debug, Args)]
 pub struct DemoArgs {
-    /// How long the load runs. A node crashes during it
+    /// How long the load runs. One node crashes during this time
     #[arg(long, default_value = "30s", value_parser = positive, value_name = "TIME")]
     pub duration: Duration,
     /// Number of shard-nodes

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Subcommands of `fulcrum token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a token. Its text is printed only once
+    /// Create a token. The token is printed only once
     #[command(after_help = "Example:\n  fulcrum token create app --right orders:read --expires 90d")]
     Create(TokenCreateArgs),
     /// List all tokens with their rights, but without their secrets

@@ -16,7 +16,7 @@ pub enum TxnCommand {
     /// Show the outcome of a transaction
     #[command(after_help = "Example:\n  fulcrum txn show 1764073860123-7-42")]
     Show(TxnShowArgs),
-    /// Abort a transaction that is in doubt
+    /// Abort a transaction that is in doubt: prepared in a group that does not know the decision
     #[command(after_help = "Example:\n  fulcrum txn resolve 1764073860123-7-42 --abort")]
     Resolve(TxnResolveArgs),
 }
@@ -35,7 +35,7 @@ Script commands, one per line:
 Quote words that contain spaces. 'Single quotes' have no escapes. \"Double quotes\" support
 \\\\, \\\", \\t, \\n and \\r. A # at the start of a word begins a comment.
 
-A get returns what the script has written before it. Conditions check the state before the script.
+A get sees the earlier writes of the script. Conditions check the state before the script.
 
 Exit codes: 4 if a condition did not hold, 5 if the outcome is unknown, 9 if every attempt was aborted.
 

@@ -13,7 +13,7 @@ use fulcrum_common::keyspace::KeyspaceOptions;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Small enough that a group has several files.
+/// Data file size limit for the tests. It is small, so that each group needs several files.
 const FILE_BYTES: u64 = 300;
 
 fn record(number: u64) -> KeyValueRecord {
@@ -183,7 +183,7 @@ fn a_failed_backup_is_removed_unless_only_the_renaming_failed() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("backup");
     let target = BackupWriter::create(&folder).unwrap();
-    // A directory with the manifest's name makes writing fail, like a full disk.
+    // Create a directory at the manifest's path. Writing the manifest then fails, as it would on a full disk.
     fs::create_dir(target.folder().join(MANIFEST)).unwrap();
     let reported = target.finish(&manifest(Vec::new())).unwrap_err().to_string();
     assert!(

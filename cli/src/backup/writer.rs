@@ -69,7 +69,8 @@ impl BackupWriter {
         }
         let partial = partial_of(&whole, name);
         for taken in [&whole, &partial] {
-            // `try_exists` follows links and misses a dangling one.
+            // Check `is_symlink` too, because `try_exists` follows symbolic links and returns false for a dangling
+            // link.
             if taken.is_symlink() || taken.try_exists().map_err(of(taken))? {
                 let reason = format!(
                     "{} already exists: choose another directory, or remove it",

@@ -8,7 +8,7 @@ use fulcrum_common::failover_budget::{FailoverPauses, Wait, failover_budget};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Shows the budget of one keyspace or of all keyspaces.
+/// Shows the failover budget (the timers that determine how long a failover takes) of one keyspace or of all keyspaces.
 pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
     let admin = context.client().await?.admin();
     let keyspaces = match keyspace {
@@ -47,7 +47,7 @@ fn pauses_of(status: &ClusterStatus) -> Option<FailoverPauses> {
     reported.reduce(FailoverPauses::or_longer)
 }
 
-/// Whether groups of the keyspace pause between failovers. `raft` and `paxos` groups do not.
+/// Whether groups of the keyspace back off between consecutive failovers. `raft` and `paxos` groups do not.
 fn has_pauses(keyspace: &KeyspaceInfo) -> bool {
     !keyspace.options.mode.is_voting()
 }

@@ -92,7 +92,7 @@ async fn copy(
 struct ExportWriter {
     writer: RecordWriter,
     name: String,
-    /// `None` for standard output.
+    /// The output file, or `None` if the export writes to standard output.
     file: Option<OutputFile>,
 }
 

@@ -265,9 +265,7 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("min_in_sync", options.min_in_sync.to_string()),
         (
             "delimiter",
-            options
-                .delimiter
-                .map_or("none ({tags} mark it)".to_owned(), |c| c.to_string()),
+            options.delimiter.map_or("none".to_owned(), |c| c.to_string()),
         ),
         ("idempotency_retention", duration::format(options.idempotency_retention)),
         ("tombstone_retention", duration::format(options.tombstone_retention)),

@@ -14,15 +14,15 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 use std::time::Duration;
 
-/// Consistency level for reading a key before its replay. The staleness bound ensures that the read sees a state after
-/// the failover. The replayed write is conditional, so it detects any write that the read missed.
+/// Consistency level for reading a key before replaying its lost writes. The staleness bound ensures that the read sees
+/// a state from after the failover. The replayed write is conditional, so it detects any write that the read missed.
 const FRESH: Level = Level::Bounded(Duration::from_millis(100));
 /// Maximum number of keys processed concurrently.
 const AT_ONCE: usize = 32;
 /// Maximum number of keys listed for each kind of outcome.
 const NAMED: usize = 20;
 
-/// Results for all keys.
+/// Outcomes of a replay, accumulated over all keys.
 #[derive(Default)]
 struct ReplayCounts {
     put: u64,
@@ -30,7 +30,8 @@ struct ReplayCounts {
     same: u64,
     written_since: Vec<LostKey>,
     absent: Vec<LostKey>,
-    /// Number of lost writes whose outcome records have expired. Such a write may be a retry of a write that survived.
+    /// Number of lost writes whose outcome records have expired. The replay cannot tell whether another attempt of such
+    /// a write survived the failover.
     undetermined: u64,
     failed: Vec<(LostKey, Error)>,
 }
@@ -161,8 +162,8 @@ impl ReplayJob<'_> {
         (self.settle(&lost).await, undetermined)
     }
 
-    /// Removes from `lost` the writes whose idempotency key is in the surviving history, because another attempt
-    /// applied them. Keeps the writes whose outcome records have expired, and returns their number.
+    /// Removes from `lost` each write that another attempt with the same idempotency key applied in the surviving
+    /// history. Keeps the writes whose outcome records have expired, and returns their number.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
         let mut undetermined = 0;
         let mut own: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time between the network partition and the crash of the node. During this time, the node still answers clients, and
-/// the writes that its `async` groups acknowledge are lost.
+/// Time from partitioning the node to crashing it. The node still answers clients during this time, so its `async`
+/// groups acknowledge writes that are then lost.
 const LAST_WORDS: Duration = Duration::from_millis(60);
 /// Maximum duration of the metadata store outage. It is longer than a `raft` failover, which does not need the store.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(4);
@@ -70,7 +70,7 @@ pub(super) struct CrashController<'a> {
 
 impl CrashController<'_> {
     pub(super) async fn run(mut self) -> Result<Incident, CliError> {
-        // The crash comes after 30 % of the load, which leaves enough time for all groups to recover.
+        // Crash the node after 30 % of the load's duration. This leaves enough time for all groups to recover.
         let part = self.duration * 3 / 10;
         self.wait_until(self.began + nanos(part)).await;
         let mut incident = self.crash().await?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A row of the results table, with what the checkers found.
+/// A row of the results table: what the clients measured and what the checkers found.
 pub(super) struct ResultRow {
     pub(super) seen: SeriesResults,
     pub(super) served: Served,

@@ -213,7 +213,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    /// Larger than any value that the demo can measure.
+    /// A value larger than any that the demo can measure, to test the widest possible tables.
     const LARGE: usize = 999_999_999;
     const LONG: Duration = Duration::from_secs(9_999);
 

@@ -29,7 +29,7 @@ fn null_as_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'
 
 pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     let text = std::str::from_utf8(line).map_err(|error| format!("not UTF-8 at byte {}", error.valid_up_to()))?;
-    // serde would also accept an array of the field values.
+    // Reject anything but a JSON object here, because serde would also accept an array of the field values.
     if !text.trim_start().starts_with('{') {
         return Err("not a JSON object".to_owned());
     }

@@ -29,7 +29,8 @@ pub fn json_text(value: &Value, is_indented: bool) -> String {
         true => format!("{value:#}"),
         false => value.to_string(),
     };
-    // Outside of strings, JSON is ASCII. Any harmful character is therefore in a string and can be escaped.
+    // Serialized JSON is ASCII outside of strings. Every character that `is_harmful` matches is therefore inside a
+    // string, where it can be escaped.
     if !text.contains(is_harmful) {
         return text;
     }

@@ -13,7 +13,7 @@ pub struct Paint {
 }
 
 impl Paint {
-    /// Without colours and without a width limit.
+    /// Returns settings without colours and without a width limit.
     #[must_use]
     pub const fn plain() -> Self {
         Paint {
@@ -22,7 +22,7 @@ impl Paint {
         }
     }
 
-    /// With colours and without a width limit.
+    /// Returns settings with colours and without a width limit.
     #[must_use]
     pub const fn colour() -> Self {
         Paint {
@@ -68,37 +68,37 @@ impl Paint {
         }
     }
 
-    /// For headings.
+    /// Makes text bold, for headings.
     #[must_use]
     pub fn bold(self, text: &str) -> String {
         self.with("1", text)
     }
 
-    /// For explanations.
+    /// Dims text, for explanations.
     #[must_use]
     pub fn dim(self, text: &str) -> String {
         self.with("2", text)
     }
 
-    /// For errors.
+    /// Colours text red, for errors.
     #[must_use]
     pub fn red(self, text: &str) -> String {
         self.with("31", text)
     }
 
-    /// For success.
+    /// Colours text green, for success.
     #[must_use]
     pub fn green(self, text: &str) -> String {
         self.with("32", text)
     }
 
-    /// For warnings.
+    /// Colours text yellow, for warnings.
     #[must_use]
     pub fn yellow(self, text: &str) -> String {
         self.with("33", text)
     }
 
-    /// For names.
+    /// Colours text cyan, for names.
     #[must_use]
     pub fn cyan(self, text: &str) -> String {
         self.with("36", text)

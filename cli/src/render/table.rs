@@ -5,7 +5,7 @@
 use super::paint::Paint;
 use super::text::{shorten, width};
 
-/// Columns are not made narrower than this.
+/// Minimum width to which a text column is shortened when the table does not fit the terminal.
 const NARROW: usize = 8;
 /// Number of spaces between two columns.
 const GAP: usize = 2;

@@ -15,7 +15,7 @@ const EACH: i64 = 100;
 const TELLERS: u64 = 4;
 /// Minimum number of transfers between two backups.
 const TRANSFERS: usize = 30;
-/// Generous, because test machines can be overloaded.
+/// The timeout is long because test machines can be overloaded.
 const TRANSFER_WITHIN: Duration = Duration::from_secs(60);
 
 /// Even account numbers are in one keyspace, odd ones in the other.
@@ -52,7 +52,7 @@ async fn teller(client: Client, number: u64, moved: Sender<()>, over: Arc<Atomic
             })
             .await;
         if transferred.is_ok() {
-            // The receiver may already be gone.
+            // Ignore a send error, because the test may already have dropped the receiver.
             let _ = moved.send(());
         }
     }
@@ -215,7 +215,7 @@ fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
     let line = |number: usize| format!("{{\"key\": \"key {number:05}\", \"value\": \"{number}\"}}\n");
     std::fs::write(&lines, (0..KEYS).map(line).collect::<String>()).unwrap();
     dev.ok(&["import", "lazy", &shown(&lines)]);
-    // Shell completion adds a trailing slash.
+    // The path has a trailing slash, as it would after shell completion. The commands must accept it.
     let backup = format!("{}/", shown(&folder.path().join("backup")));
     dev.ok(&["backup", "create", &backup]);
     for number in 0..5 {

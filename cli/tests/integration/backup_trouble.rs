@@ -16,7 +16,7 @@ use std::process::{Child, Command, Output};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Generous, because test machines can be overloaded.
+/// The timeout is long because test machines can be overloaded.
 const WITHIN: Duration = Duration::from_secs(30);
 /// Time limit for the nodes to unpin a snapshot. Nodes drop an abandoned snapshot only after 60 s. An unpin within this
 /// shorter limit therefore proves that the command released the snapshot.
@@ -179,7 +179,7 @@ fn an_interrupted_backup_leaves_nothing_behind() {
     killed(&dev, &folder.path().join("killed"));
 }
 
-/// SIGKILL leaves the directory behind. Its name shows that the backup is unfinished.
+/// Checks that a backup killed with SIGKILL leaves only a `.partial` directory, which is reported as unfinished.
 fn killed(dev: &DevProcess, backup: &Path) {
     let stopped = signalled(creating(dev, backup), Signal::KILL);
     assert_eq!(stopped.status.code(), None, "{stopped:?}");
@@ -279,7 +279,7 @@ fn first_key(dev: &DevProcess, keyspace: &str) {
         let end = Instant::now() + WITHIN;
         loop {
             let rows = client.keyspace(keyspace).scan(Range::all()).limit(1).rows();
-            // At first, the keyspace does not exist.
+            // The scan fails until the restore has created the keyspace, so ignore errors.
             let found: Result<Vec<_>, _> = rows.try_collect().await;
             if found.is_ok_and(|rows| !rows.is_empty()) {
                 return;
@@ -344,7 +344,8 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     the_next_backup_succeeds(&dev, &backup);
 }
 
-/// Also tests a directory that is removed while the backup is being written.
+/// Checks that a backup reports an unusable target directory. This includes a directory that is removed while the
+/// backup is being written.
 #[test]
 fn unusable_directories_are_reported() {
     let folder = tempfile::tempdir().unwrap();

@@ -158,7 +158,7 @@ fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
     let [ca, cert, key] = ["ca.pem", "client.pem", "client.key"].map(|name| dev.file(name));
     let of_other = |name: &str| other.join(name).display().to_string();
     let (other_ca, other_cert, other_key) = (of_other("ca.pem"), of_other("client.pem"), of_other("client.key"));
-    // No request was sent in these cases, so the outcome is certain: exit code 6, not 5.
+    // TLS fails before any request is sent. The exit code must therefore be 6 (unreachable), not 5 (unknown outcome).
     dev.fails(&["--tls-ca", &ca], 6, &["requires a certificate", "--tls-cert"]);
     dev.fails(
         &["--tls-ca", &ca, "--tls-cert", &other_cert, "--tls-key", &other_key],

@@ -1,5 +1,5 @@
-//! Tests that records are unchanged after export and import. Devices, pipes and links are not replaced when an export
-//! writes to them.
+//! Tests that records are unchanged after export and import. Also tests that an export to a device, pipe or link does
+//! not replace it with a regular file.
 
 use crate::support::{DevProcess, fulcrum, text};
 use serde_json::json;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const FULCRUM: &str = env!("CARGO_BIN_EXE_fulcrum");
 const POLL: Duration = Duration::from_millis(50);
-/// Generous, because test machines can be overloaded.
+/// Maximum number of polls. It is high because test machines can be overloaded.
 const TRIES: u32 = 1200;
 
 struct World {

@@ -143,7 +143,8 @@ pub struct PendingResponse<T> {
 /// Information about a request that is needed when its response arrives.
 struct RequestContext {
     options: RequestOptions,
-    /// Set for writes. Boxed to save memory, because thousands of these can wait at once.
+    /// The write's identity for an outcome lookup, or `None` for a read. It is boxed to save memory, because thousands
+    /// of requests can be pending at once.
     write: Option<Box<UnfinishedWrite>>,
 }
 

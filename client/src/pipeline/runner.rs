@@ -75,7 +75,7 @@ impl QueuedRequest {
             Ok(_) => self.span.end(None),
             Err(final_error) => final_error.end(self.span),
         }
-        // The caller may have stopped waiting.
+        // Ignore a send error, because the caller may have stopped waiting.
         let _ = self.reply.send(replied);
     }
 
@@ -92,9 +92,9 @@ impl QueuedRequest {
 
 /// The server to which a lane connects.
 pub(super) enum LaneTarget {
-    /// The routers. The lane itself retries failed requests.
+    /// The lane connects to a router and retries failed requests itself.
     Routers,
-    /// A shard-node. Failed requests move to the router lane.
+    /// The lane connects to a shard-node and moves failed requests to the router lane.
     Node(NodeId, mpsc::Sender<Box<QueuedRequest>>),
 }
 
@@ -327,7 +327,8 @@ impl Runner {
                     let _ = queued.retries.after(failure.clone());
                 }
             }
-            // The token is rejected for all requests, including those that were never sent.
+            // The server rejected the token, so also fail the requests that were never sent. They would use the same
+            // token.
             AttemptError::Rejected(error @ RequestError::Unauthenticated) => {
                 for queued in std::mem::take(&mut self.waiting) {
                     self.rejected(queued, error.clone());

@@ -27,7 +27,7 @@ const RECEIPTS_MISSING: &str =
 pub(super) enum CommitError {
     /// Nothing was or will be applied. Another attempt may commit.
     Again(RequestError),
-    /// Same as `Again`, but there is no time for another attempt.
+    /// The attempt was not applied and could be retried, but no time is left for another attempt.
     TooLate(RequestError),
     /// The client must not run the transaction again on its own.
     Final(Error),
@@ -37,7 +37,8 @@ impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
         match error {
             Error::Request(error) if may_commit_anew(&error) => CommitError::Again(error),
-            // Only a transaction without writes gets this error. With writes, the outcome would be unknown.
+            // Only a transaction without writes gets `OutcomeExpired` here, so a retry is safe. For a transaction with
+            // writes, `send` reports an unknown outcome instead.
             Error::Request(error @ RequestError::OutcomeExpired) => CommitError::Again(error),
             other => CommitError::Final(other),
         }
@@ -113,8 +114,8 @@ impl ClientInner {
         let answer = match self.call_router(wire, until, Retries::new(writes > 0)).await {
             Ok(answer) => answer,
             Err(FinalError::Unknown(reason)) => return Err(CommitSendError::Unknown(reason)),
-            // For a commit, this error does not prove that nothing was applied. The record of the transaction may have
-            // expired.
+            // For a commit with writes, `OutcomeExpired` does not prove that nothing was applied. The transaction may
+            // have committed, and its record may have expired since.
             Err(FinalError::Rejected(error @ RequestError::OutcomeExpired)) if writes > 0 => {
                 self.current_identity.retire(client);
                 return Err(CommitSendError::Unknown(error.to_string()));
@@ -124,7 +125,8 @@ impl ClientInner {
         checked(answer, writes).map_err(CommitSendError::Rejected)
     }
 
-    /// Looks up the outcome of a transaction. With `settle`, the lookup can abort the transaction.
+    /// Looks up the outcome of a transaction. If `request.settle` is set, the lookup aborts a transaction that is still
+    /// undecided.
     pub(super) async fn outcome_of(
         &self,
         request: v1::TransactionOutcomeRequest,

@@ -119,7 +119,7 @@ impl AttemptController {
     }
 }
 
-/// The name under which a retry is counted.
+/// Returns the name of a retry's cause. `TransactionResult::retries` counts retries by this name.
 fn cause_of(error: &RequestError) -> &'static str {
     match error {
         RequestError::Aborted { cause, .. } => cause.name(),

@@ -272,7 +272,8 @@ impl AttemptContents {
         self.writes.push(InKeyspace { keyspace, what });
     }
 
-    /// Whether no commit request is needed. A single read is always consistent.
+    /// Whether the attempt needs no commit request: it has no writes, no conditions and at most one read. A single read
+    /// is always consistent.
     fn asks_nothing(&self) -> bool {
         self.writes.is_empty() && self.conditions.is_empty() && self.reads.len() <= 1
     }
@@ -309,8 +310,8 @@ impl FinishedAttempt {
         failed == Some(&RequestError::DeadlineExceeded)
     }
 
-    /// Returns an error if the attempt is older than the maximum transaction age (30 s). No group would commit it, and
-    /// the response would only say that the outcome has expired.
+    /// Returns an error if the attempt is older than the maximum transaction age (30 s). No group would commit such an
+    /// attempt, and a commit request would only fail with `OutcomeExpired`.
     pub(super) fn past_max_age(&self, now: Instant) -> Option<RequestError> {
         let past = now.saturating_duration_since(self.begun) > MAX_TRANSACTION_AGE;
         past.then_some(RequestError::Aborted {

@@ -423,7 +423,8 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     assert!(look_ups[0].settle);
     assert_eq!(look_ups[0].first_written.as_ref().unwrap().keyspace, "accounts");
 
-    // After an unanswered commit, the client also recovers a failed condition.
+    // The commit gets no response and its condition fails. The client must still report the failed condition after the
+    // outcome lookup.
     fake.react([Reaction::Hang]);
     let done = client
         .commit()
@@ -433,7 +434,8 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
         .await;
     assert_eq!(done.unwrap().outcome.unwrap_err().current, Some(Version(2)));
 
-    // The commit was never applied. The lookup aborts the transaction, and the deadline passes.
+    // The fake server drops every commit without applying it. The outcome lookup then aborts the transaction, and no
+    // time is left for another attempt.
     fake.react(std::iter::repeat_n(Reaction::Vanish, 1_000));
     let ended = in_time.run(write_anne).await.unwrap_err();
     assert!(ended.nothing_applied(), "{ended}");

@@ -16,12 +16,12 @@ pub struct ReplicaState {
     pub node: NodeId,
     /// Index of the last applied entry.
     pub applied: Index,
-    /// Checksum of all its data.
+    /// Checksum of all the replica's data.
     pub checksum: u64,
 }
 
-/// Checks that replicas with equal applied indices have equal checksums. All states must belong to the group's
-/// surviving log, but may have been recorded at different times.
+/// Checks that replicas with equal applied indices have equal checksums. The states may have been recorded at different
+/// times. They must not include entries that a failover later discarded.
 #[must_use]
 pub fn check(states: &[ReplicaState]) -> Vec<Violation> {
     let mut first: BTreeMap<(GroupId, Index), &ReplicaState> = BTreeMap::new();

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Certificates {
     /// Entries that are listed as lost.
     pub lost: BTreeSet<(GroupId, Epoch, Index)>,
-    /// Groups with a loss certificate of unknown extent. `lost` may lack some of their lost entries.
+    /// Groups whose loss certificate does not say how far the loss extends. `lost` may lack some of their lost entries.
     pub open: BTreeSet<GroupId>,
 }
 

@@ -50,10 +50,10 @@ pub fn check(history: &History) -> Vec<Violation> {
     violations
 }
 
-/// Searches for three sequential acknowledged writes in one epoch, where different nodes acknowledged the first two.
-/// Sequential means that each was requested after the previous acknowledgement had arrived. At least one of the two
-/// nodes was not the epoch's primary: it answered as the primary of a later epoch, or as a second primary of this one.
-/// After that, no write can be ordered in this epoch, so the third is a violation.
+/// Searches for a write that was ordered in an epoch after two different nodes had acknowledged writes of that epoch.
+/// The three writes must be sequential: each was requested after the previous acknowledgement arrived. One of the two
+/// nodes was either the primary of a later epoch or a second primary of this epoch. After that node's response, no
+/// write may be ordered in this epoch.
 fn check_primaries(
     operations: &[Operation],
     group: GroupId,
@@ -92,8 +92,8 @@ struct Ack {
     place: usize,
 }
 
-/// Searches for the three acknowledgements that `check_primaries` describes. `acks` belong to one epoch and are sorted
-/// by their start time.
+/// Searches for three sequential acknowledgements, of which the first two came from different nodes (see
+/// `check_primaries`). `acks` must belong to one epoch and be sorted by start time.
 fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     let mut by_end = acks.to_vec();
     by_end.sort_unstable_by_key(|a| (a.end, a.place));
@@ -122,7 +122,8 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     None
 }
 
-/// Compares each acknowledgement with the greatest position that was acknowledged before its request.
+/// Checks that each acknowledged write has a greater log position than all writes that were acknowledged before it was
+/// requested.
 fn check_fencing(
     operations: &[Operation],
     group: GroupId,

@@ -141,7 +141,7 @@ pub struct Facts {
     pub durable: bool,
     /// Upper bound of the staleness.
     pub staleness: Option<Duration>,
-    /// The basis that proves the staleness bound.
+    /// How the staleness bound was proved.
     pub basis: StalenessBasis,
 }
 

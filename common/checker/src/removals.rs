@@ -34,18 +34,18 @@ impl<'a> Removals<'a> {
         Removals { keys }
     }
 
-    /// Whether `read` can have seen the effect of a deletion at or after `version`.
+    /// Whether `read` may have observed a deletion whose version is `version` or greater.
     pub(crate) fn may_explain(&self, read: &Operation, version: Index) -> bool {
         self.newest_for(read) >= version
     }
 
-    /// The greatest version of a deletion that `read` can have seen. Returns the maximum index if the version of such a
-    /// deletion is unknown.
+    /// The greatest version among the deletions that `read` may have observed. Returns the maximum index if one of them
+    /// has an unknown version.
     pub(crate) fn newest_for(&self, read: &Operation) -> Index {
         newest(self.of_key(&read.key), read.returned.unwrap_or(u64::MAX))
     }
 
-    /// Whether some deletion can have removed `version` by the end of the history.
+    /// Whether a deletion anywhere in the history may have removed the value of `key` with this `version`.
     pub(crate) fn could_hide(&self, key: &Bytes, version: Index) -> bool {
         newest(self.of_key(key), u64::MAX) >= version
     }

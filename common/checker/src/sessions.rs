@@ -128,7 +128,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Compares a read of a key to the version that the session knows.
+    /// Returns a violation if the read at history index `place` returned an older version of its key than the session
+    /// had already seen.
     fn older(&self, guarantee: &'static str, place: usize, known: Known<Index>) -> Option<Violation> {
         let operation = &self.operations[place];
         let why = match operation.seen()? {
@@ -153,7 +154,8 @@ impl<'a> Checker<'a> {
         Some(Violation::new(guarantee, operations, why).on_key(&operation.key))
     }
 
-    /// Compares a log position to the one that the session knows in the same group.
+    /// Returns a violation if `position` is behind the position that the session has already seen in this group, or if
+    /// the log has lost that earlier position.
     fn behind(
         &self,
         guarantee: &'static str,

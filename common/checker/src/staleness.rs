@@ -6,8 +6,8 @@
 //! The checker also measures the actual staleness: the time from the acknowledgement of the first missed write to the
 //! start of the read.
 //!
-//! In `async` keyspaces, the checks apply to the surviving history. Lost writes do not count as missed. A read from a
-//! lost branch reflects only the part that this branch shares with the surviving log.
+//! In `async` keyspaces, only the writes that survived failovers count, so a read cannot miss a lost write. A read that
+//! returned a lost write counts as a read at the last index that the old primary's log shares with the surviving log.
 
 use crate::history::{History, Operation, Seen, ValueId};
 use crate::removals::Removals;
@@ -28,13 +28,13 @@ pub struct Served {
     pub bounded: usize,
     /// Median staleness of all reads. A read that missed nothing counts as zero.
     pub p50: Duration,
-    /// 99th percentile.
+    /// 99th percentile of the staleness of all reads.
     pub p99: Duration,
     /// Maximum staleness.
     pub max: Duration,
-    /// Median of the stated bounds.
+    /// Median of the staleness bounds that the receipts state.
     pub bound_p50: Duration,
-    /// Maximum of the stated bounds.
+    /// Maximum of the staleness bounds that the receipts state.
     pub bound_max: Duration,
 }
 
@@ -69,7 +69,7 @@ pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Repor
     report
 }
 
-/// An acknowledged write that survived.
+/// An acknowledged write that is still in the log after all failovers.
 struct SurvivingWrite {
     version: Index,
     end: u64,
@@ -78,12 +78,13 @@ struct SurvivingWrite {
 
 /// The surviving acknowledged writes of one key, indexed by time and by version.
 struct KeyChecker<'a> {
-    /// The writes, sorted by time of acknowledgement. Each comes with the index in `by_end` of the write with the
-    /// greatest version up to that time.
+    /// The writes, sorted by acknowledgement time. The `usize` is an index into `by_end`: the write with the greatest
+    /// version acknowledged so far.
     by_end: Vec<(SurvivingWrite, usize)>,
     /// The versions in increasing order. Each comes with the earliest acknowledgement of this or a later version.
     by_version: Vec<(Index, u64)>,
-    /// Lost writes by version and value. Each comes with the last index that its branch shares with the surviving log.
+    /// Maps the version and value of each lost write to the last index that the old primary's log shares with the
+    /// surviving log.
     lost: BTreeMap<(Index, Option<ValueId>), Index>,
     removals: &'a Removals<'a>,
 }
@@ -203,7 +204,7 @@ impl<'a> KeyChecker<'a> {
     }
 }
 
-/// For a lost write, returns the last index that the write's branch shares with the surviving log.
+/// If a failover lost this write, returns the last index that the old primary's log shares with the surviving log.
 fn shared_with_survivor(operation: &Operation, logs: &BTreeMap<GroupId, SurvivingLog>) -> Option<Index> {
     let (group, at) = operation.position()?;
     let log = logs.get(&group).filter(|log| !log.contains(at))?;
@@ -255,7 +256,8 @@ mod tests {
         check(&history(operations), &BTreeMap::new())
     }
 
-    /// An eventual read of version 5 that starts at 100 and states this bound.
+    /// Builds an `eventual` read that starts at 100 ns and returns version 5. Its receipt states a staleness bound of
+    /// `bound` ns.
     fn old_read(bound: u64) -> Operation {
         let read = get_at(Level::Eventual, (100, 110), present(1, 5)).receipt(1, 5);
         read.with(|r| r.staleness = Some(Duration::from_nanos(bound)))

@@ -1,4 +1,4 @@
-//! Determines which log entries survived.
+//! Determines which log entries survived failovers.
 
 use fulcrum_types::{Epoch, Index, LogPosition};
 use std::collections::BTreeMap;

@@ -116,7 +116,7 @@ impl Transaction {
 pub struct TransactionLog {
     client: ClientId,
     transactions: Vec<Transaction>,
-    /// The length of each list at a version.
+    /// The length of the list for each key and version that this client has seen.
     lengths: BTreeMap<(TransactionKey, Version), usize>,
     failed_conditions: Vec<FailedCondition>,
 }
@@ -177,8 +177,8 @@ impl TransactionLog {
         self.lengths.insert((key.clone(), version), length);
     }
 
-    /// Records that a transaction failed because of a condition on `key`, which had the version `found`. No write of
-    /// the transaction took effect. At that moment, its reads of the keys in `held` were still valid.
+    /// Records that a transaction failed because a condition on `key` did not hold. `found` is the version that `key`
+    /// had. No write of the transaction took effect. `held` lists the keys whose reads were still valid at that moment.
     pub fn end_on_condition(
         &mut self,
         ticket: TransactionTicket,
@@ -221,8 +221,8 @@ pub struct TransactionHistory {
 }
 
 impl TransactionHistory {
-    /// Merges the logs of all clients. A failed condition is checked only if some client has seen the version that the
-    /// condition found.
+    /// Merges the logs of all clients. A transaction that failed on a condition also becomes a read of that key, if
+    /// some client recorded the list at the version that the condition found.
     #[must_use]
     pub fn merge(logs: impl IntoIterator<Item = TransactionLog>) -> Self {
         let (mut transactions, mut failed, mut lengths) = (Vec::new(), Vec::new(), BTreeMap::new());

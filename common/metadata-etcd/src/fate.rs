@@ -82,12 +82,13 @@ const SAID: [(&str, Fate); 17] = [
 pub fn fate_of(error: &Error) -> Fate {
     match error {
         Error::GRpcStatus(status) => fate_of_status(status),
-        // etcd answers the renewal of an unknown lease with a time to live of 0. `etcd-client` reports that as "lease
-        // not found" in this variant. All other errors in this variant concern the client's internal channels.
+        // `etcd-client` reports the renewal of an unknown lease as a `LeaseKeepAliveError` with the text "lease not
+        // found". etcd itself responds with a time to live of 0. Every other `LeaseKeepAliveError` comes from the
+        // client's internal channels.
         Error::LeaseKeepAliveError(said) => said_by_etcd(said)
             .filter(|fate| *fate == Fate::NoLease)
             .unwrap_or(Fate::Unknown),
-        // Detected before anything is sent.
+        // The client detects these errors before it sends anything.
         Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => Fate::Never,
         _ => Fate::Unknown,
     }
@@ -107,8 +108,8 @@ fn said_by_etcd(message: &str) -> Option<Fate> {
     SAID.iter().find(|(said, _)| *said == message).map(|(_, fate)| *fate)
 }
 
-/// Messages of etcd for a stale token. The token has expired, or it is older than the last change of users and
-/// permissions, or etcd no longer knows it. Simple tokens do not survive a restart of etcd.
+/// Error messages with which etcd rejects a stale token. A token is stale if it has expired, predates the last change
+/// of users or permissions, or is unknown to etcd. For example, etcd forgets tokens of type `simple` when it restarts.
 const STALE: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
@@ -205,9 +206,9 @@ mod tests {
             (Code::Unavailable, "etcdserver: leader changed"),
             (Code::Unavailable, "etcdserver: server stopped"),
             (Code::DataLoss, "etcdserver: corrupt cluster"),
-            // A member that has just applied the write can also return this.
+            // etcd can return this error after it has applied the write, so the outcome is unknown.
             (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-            // A message that a later release might return.
+            // A made-up message that only starts like a known one. It must not count as a rejection.
             (Code::InvalidArgument, "etcdserver: no leader today"),
         ] {
             assert_eq!(fate_of(&status(code, message)), Fate::Unknown, "{message}");

@@ -1,10 +1,9 @@
 //! Connections to the members of etcd. Selects a member for each request and renews tokens.
 //!
-//! Each call is one request to one member. The request goes to the next member only if the first one cannot have
-//! received it. The request goes to the same member again only if that member rejected the token, which etcd checks
-//! before it proposes the request. Unencrypted connections are kept after a failure, because they reconnect
-//! automatically. A TLS connection is replaced after a failure, so that the new connection uses the current certificate
-//! files.
+//! Each call sends one request to one member. The call tries the next member only if the first one cannot have received
+//! the request. It retries on the same member only after a rejected token, because etcd checks tokens before it
+//! proposes a request. Unencrypted connections are kept after a failure, because they reconnect automatically. A TLS
+//! connection is replaced after a failure, so that the new connection uses the current certificate files.
 
 use crate::config::EtcdConfig;
 use crate::fate::{Fate, explained, fate_of, is_stale_token, of_read, of_write};
@@ -22,7 +21,7 @@ use tokio::sync::Mutex;
 const PING_EVERY: Duration = Duration::from_secs(10);
 const PONG_WITHIN: Duration = Duration::from_secs(5);
 
-/// All members that the settings name.
+/// The connections to all configured etcd members.
 pub(crate) struct Members {
     config: EtcdConfig,
     /// One connection per endpoint, opened on first use.
@@ -82,7 +81,7 @@ impl MemberError {
 }
 
 impl Members {
-    /// Checks the settings and the files that they name. Does not connect.
+    /// Validates the settings and the TLS files that they refer to. Does not connect.
     pub(crate) fn new(config: EtcdConfig) -> Result<Self, ConfigError> {
         config.validate()?;
         tls::options(&config)?;
@@ -238,7 +237,8 @@ pub(crate) enum Answer<T> {
 }
 
 impl<T> Answer<T> {
-    /// Whether another member might answer the request successfully.
+    /// Whether the request failed for a reason that may be specific to this etcd member, so that another member might
+    /// succeed.
     fn is_a_members_failure(&self) -> bool {
         match self {
             Answer::Got(_) => false,

@@ -239,9 +239,9 @@ impl EtcdMetadata {
         })
     }
 
-    /// Whether `from` is the revision of etcd's last compaction. etcd reports older revisions as compacted. At the
-    /// compaction revision itself, releases up to 3.5.17 keep the puts but drop the deletes, without an error. A watch
-    /// that starts at this revision therefore counts as compacted.
+    /// Whether `from` is exactly the revision of etcd's last compaction. The caller must treat a watch from that
+    /// revision as compacted: etcd up to 3.5.17 delivers the puts of that revision but silently drops its deletes. For
+    /// older revisions, etcd reports the compaction itself.
     async fn is_compaction(&self, key: &[u8], from: Revision) -> Result<bool, MetadataError> {
         let at = as_etcd(from);
         Ok(at > 1 && self.is_compacted(key, at - 1).await? && !self.is_compacted(key, at).await?)

@@ -266,7 +266,7 @@ impl Etcd {
         self.start_again().await;
     }
 
-    /// The `etcdctl` in the same directory as this etcd, if it is installed.
+    /// Returns a command for the `etcdctl` next to the etcd binary, if there is one.
     fn etcdctl(&self) -> Option<Command> {
         let beside = self.program.with_file_name("etcdctl");
         let mut command = Command::new(Some(beside).filter(|program| program.is_file())?);

@@ -23,8 +23,8 @@ pub(crate) fn options(config: &EtcdConfig) -> Result<Option<TlsOptions>, ConfigE
         .timeout(config.connect_timeout);
     if let (Some(file), Some(key)) = (&config.certificate_file, &config.key_file) {
         let certificate = read("etcd.certificate_file", file, CERTIFICATE)?;
-        // etcd would reject an expired certificate by closing the connection without a reason. The client may notice
-        // this only after it has sent a request.
+        // Check the expiry here, because etcd rejects an expired certificate by closing the connection without a
+        // reason. The client might notice that only after it has sent a request.
         if has_expired(authority.as_bytes(), certificate.as_bytes()) {
             let reason = format!("the certificate in {} has expired: renew it", file.display());
             return Err(invalid("etcd.certificate_file", reason));
@@ -56,8 +56,8 @@ fn check(options: TlsOptions) -> Result<TlsOptions, ConfigError> {
 pub(crate) fn advice(text: &str) -> Option<&'static str> {
     const OURS_REFUSED: &str = "etcd rejected the certificate in etcd.certificate_file: it is missing, \
         expired or signed by an untrusted CA";
-    // If etcd rejects a certificate, it sends a TLS alert and closes the connection. Which of the two the client
-    // reports depends on timing.
+    // If etcd rejects a certificate, it sends a TLS alert and closes the connection. Depending on timing, the client
+    // may see only the closed connection.
     const HUNG_UP: &str =
         "etcd closed the connection: it stopped, or it rejected the certificate in etcd.certificate_file";
     const WRONG_AUTHORITY: &str = "the CA in etcd.ca_file did not sign etcd's certificate: set the correct CA";
@@ -104,8 +104,9 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
 mod tests {
     use super::advice;
 
-    /// Covers the messages that can appear when etcd rejects the client's certificate and closes the connection. Some
-    /// were observed in practice. The others are the operating system's wording of the same error.
+    /// etcd closes the connection when it rejects the client's certificate. For each resulting error message, the
+    /// advice must name `etcd.certificate_file`. Some messages were observed in practice, and the others are the
+    /// operating system's wording of the same error.
     #[test]
     fn advice_for_a_closed_connection_names_the_certificate() {
         let reported = [

@@ -36,8 +36,8 @@ fn revision_of(found: &etcd_client::KeyValue) -> Revision {
     Revision(u64::try_from(found.mod_revision()).unwrap_or(0))
 }
 
-/// Builds the change stream of a watch. `first` is etcd's first response. `forgotten` is the start revision if etcd has
-/// compacted it. The stream then ends immediately with `WatchError::Compacted`.
+/// Builds the change stream of a watch. `first` is etcd's first response. If etcd has compacted the start revision,
+/// `forgotten` holds that revision, and the stream ends immediately with `WatchError::Compacted`.
 pub(crate) fn stream(
     prefix: String,
     changes: EtcdWatch,
@@ -60,7 +60,8 @@ pub(crate) fn stream(
 
 struct Follower {
     prefix: String,
-    /// Both directions of the gRPC stream. etcd ends a watch if the client closes its direction.
+    /// The bidirectional gRPC stream. The sending half must stay open, because etcd ends the watch when the client
+    /// closes it.
     changes: EtcdWatch,
     ready: VecDeque<WatchEvent>,
     /// The error that ends the stream. It is reported after all events in `ready`.

@@ -11,13 +11,13 @@ pub struct Assessment {
     pub under_replicated: Vec<GroupId>,
     /// Learners that are replacing other replicas.
     pub rebuilds: Vec<Rebuild>,
-    /// Groups that use fewer zones than they could.
+    /// Groups whose replicas are spread over fewer zones than they could be.
     pub narrow: Vec<GroupId>,
     /// Number of distinct zones among the nodes.
     pub zones: usize,
     /// The highest replication factor of any keyspace.
     pub wanted: usize,
-    /// Draining nodes, and what remains on each.
+    /// The draining nodes, each with the number of replicas and primaries that it still has.
     pub draining: BTreeMap<NodeId, Draining>,
 }
 
@@ -30,7 +30,7 @@ pub struct Rebuild {
     pub node: NodeId,
 }
 
-/// What remains on a draining node.
+/// The number of replicas and primaries that a draining node still has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Draining {
     /// Number of replicas, including data of removed replicas.

@@ -2,8 +2,8 @@
 //!
 //! Placement prefers healthy nodes first, then zones with the fewest replicas of the group, then nodes with the fewest
 //! replicas overall. A rendezvous hash breaks ties, so that two groups that share one node do not always share their
-//! other nodes too. The first replica in the list becomes the primary. Placement lists first the chosen node that is
-//! first in the fewest other groups. Replacement replicas use the same order of preference.
+//! other nodes too. The first node in the resulting list becomes the primary. Placement gives this position to the
+//! chosen node with the fewest primaries. Replacement replicas use the same order of preference.
 
 use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub struct Load {
     pub unfit: bool,
     /// Number of replicas on the node.
     pub replicas: usize,
-    /// Number of groups in which the node is listed first or is the primary.
+    /// Number of groups whose primary is on this node, or will be because the node is first in their replica list.
     pub firsts: usize,
 }
 
@@ -46,8 +46,8 @@ pub fn place(group: GroupId, count: usize, loads: &mut BTreeMap<NodeId, Load>) -
     Some(chosen)
 }
 
-/// The best node for another replica of a group that already has replicas on `beside`. Only nodes accepted by `may` are
-/// candidates.
+/// Returns the best node for another replica of `group`. `beside` lists the nodes that already have a replica. `may`
+/// filters the candidates.
 pub(crate) fn best(
     group: GroupId,
     loads: &BTreeMap<NodeId, Load>,

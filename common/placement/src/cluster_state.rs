@@ -8,7 +8,8 @@ use std::time::Duration;
 /// Nodes, groups and settings at one revision of the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// All nodes of the cluster map, plus nodes that appear only in a group's configuration. The latter count as dead.
+    /// All nodes of the cluster map. Also contains nodes that appear only in a group's configuration, and marks them as
+    /// dead.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
     /// All groups.
     pub groups: BTreeMap<GroupId, GroupEntry>,
@@ -21,9 +22,9 @@ pub struct ClusterState {
 pub struct NodeEntry {
     /// Failure zone, if the node names one.
     pub zone: Option<String>,
-    /// Whether its lease is valid.
+    /// Whether the node's lease in the metadata store is valid.
     pub alive: bool,
-    /// Whether an operator is draining it.
+    /// Whether an operator is draining the node.
     pub draining: bool,
 }
 
@@ -66,7 +67,7 @@ impl PlacementTimeouts {
     /// Checks that the values are usable.
     ///
     /// # Errors
-    /// Names the invalid setting and a valid value.
+    /// Returns a message that names the invalid setting and suggests a valid value.
     pub fn validate(&self) -> Result<(), String> {
         if self.rebuild_after < Duration::from_secs(1) {
             return Err(

@@ -7,12 +7,13 @@ use fulcrum_types::{ConfigVersion, Epoch, GroupId, Mono, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of surplus replicas in a group. The limit holds even if more nodes die during a rebuild.
+/// Maximum number of replicas that a group may have beyond its replication factor. The limit holds even if more nodes
+/// die during a rebuild.
 const MORE_AT_MOST: usize = 2;
 /// A transfer of the primary role that has not completed after this time counts as failed.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(10);
-/// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer
-/// counts.
+/// How long a rebuild counts towards the limit of concurrent rebuilds. A slower rebuild continues, but no longer blocks
+/// new ones.
 const REBUILD_COUNTS_FOR: Duration = Duration::from_secs(1800);
 
 /// A change that the caller must carry out.
@@ -66,7 +67,7 @@ impl Reason {
     }
 }
 
-/// Why placement rebuilds nothing although groups lack replicas.
+/// Why placement cannot start rebuilds for under-replicated groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebuildBlocked {
     /// At least half of the nodes that hold replicas have no lease. This indicates a larger outage, not the loss of
@@ -91,8 +92,8 @@ struct Moving {
     since: Mono,
 }
 
-/// The placement state machine. It stores only the results of its last step and how long each observed condition has
-/// lasted.
+/// The placement state machine. It keeps only the results of its last step and some timers, such as how long each node
+/// has had no lease.
 #[derive(Clone, Debug)]
 pub struct Placement {
     /// Maximum time between two steps. After a longer gap, placement resets the timers that measure how long each node
@@ -129,7 +130,7 @@ impl Placement {
         }
     }
 
-    /// Why the last step rebuilt nothing although groups lack replicas.
+    /// Why the last step could not start rebuilds for under-replicated groups. `None` if nothing blocked them.
     #[must_use]
     pub fn rebuild_blocked(&self) -> Option<&RebuildBlocked> {
         self.rebuild_blocked.as_ref()
@@ -203,7 +204,8 @@ impl Placement {
         }
     }
 
-    /// Nodes from which all replicas must move to other nodes.
+    /// Returns the nodes that must give up all their replicas: draining nodes, and nodes that have had no lease for
+    /// `rebuild_after`.
     fn leaving(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
         let long = |since: &Mono| now.since(*since) >= cluster_state.settings.rebuild_after;
         let gone = self.gone.iter().filter(|(_, since)| long(since)).map(|(node, _)| *node);
@@ -229,8 +231,8 @@ impl Placement {
         }
     }
 
-    /// Starts at most one transfer at a time. Primaries on draining nodes come first, then transfers that balance the
-    /// number of primaries.
+    /// Starts a primary transfer, unless one is already in progress. Moving primaries off draining nodes takes priority
+    /// over balancing the number of primaries per node.
     fn hand_over(&mut self, now: Mono, turn: &Turn, effects: &mut Vec<Effect>) {
         if self.moving.is_some() {
             return;
@@ -256,7 +258,7 @@ impl Placement {
     }
 }
 
-/// State of one step: the leaving nodes and the decisions so far.
+/// Working state of one placement step: the nodes whose replicas must move, and the decisions made so far.
 struct Turn<'a> {
     cluster_state: &'a ClusterState,
     leaving: BTreeSet<NodeId>,
@@ -293,7 +295,7 @@ impl<'a> Turn<'a> {
         });
     }
 
-    /// Releases a group's data on nodes that are neither replicas of the group nor in its in-sync set.
+    /// Lets nodes delete a group's data once they are neither replicas of the group nor in its in-sync set.
     fn release(&mut self, effects: &mut Vec<Effect>) {
         for (id, group) in &self.cluster_state.groups {
             let c = &group.configuration;
@@ -344,9 +346,9 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Whether a voter on a leaving node can be removed although other voters are dead. At least `wanted` voters must
-    /// remain, and they must tolerate as many further failures as before. Waiting for the other dead voters to be
-    /// replaced would only prolong the time with an even number of voters.
+    /// Whether the voter on `node` can be removed even though other voters are dead. `node` must be draining or long
+    /// dead. At least `wanted` voters must remain, and they must tolerate as many further failures as before. Waiting
+    /// until the other dead voters are replaced would only keep the number of voters even for longer.
     fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
         let c = &group.configuration;
         if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
@@ -379,8 +381,9 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Adds a replica to each group that is losing one on a leaving node. Groups with the fewest live members come
-    /// first. Returns the groups for which no suitable node is left.
+    /// Adds a replica to each group that needs a replacement for one on a draining or long-dead node. Starts at most
+    /// `room` rebuilds, and serves groups with the fewest live members first. Returns the groups for which no suitable
+    /// node is left.
     fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> = cluster_state
@@ -430,9 +433,9 @@ impl<'a> Turn<'a> {
         replicas.filter(|node| !self.leaving.contains(node) || self.is_vouched_for(group, *node))
     }
 
-    /// Whether a leaving node's replica is still in sync although the node has no lease. The primary can still reach
-    /// such a replica, so it needs no rebuild. This does not apply to voters, because dead voters stay in the in-sync
-    /// set.
+    /// Whether the replica on `node` is still in sync although the node has lost its lease. The primary can then still
+    /// reach the replica, so it needs no rebuild. Always false for draining nodes, and for `raft` and `paxos`, where
+    /// dead voters stay in the in-sync set.
     fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
         !group.is_voting() && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }

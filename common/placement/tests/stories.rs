@@ -10,7 +10,7 @@ use world::{Rng, World};
 /// Creates a world from the number of nodes, zones, groups and replicas per group.
 type Create = fn(u64, u64, u64, usize) -> World;
 
-/// Constructors for both kinds of simulated groups: `sync` and `raft`.
+/// Constructors for a simulated cluster of `sync` groups and for one of `raft` groups.
 const KINDS: [Create; 2] = [World::new, World::voting];
 
 #[test]
@@ -144,7 +144,7 @@ fn a_cancelled_drain_moves_nothing_more() {
     assert_eq!(world.run_for(60), []);
 }
 
-/// The exact effects of one rebuild, in order.
+/// Checks the exact sequence of effects that placement returns for one rebuild.
 #[test]
 fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
     let effects = |create: Create| {
@@ -160,8 +160,8 @@ fn a_rebuild_adds_a_replica_and_then_removes_the_dead_one() {
             "remove g1: replicas n1 n4 n2, data n1 n4 n2",
         ]
     );
-    // The dead replica is still a voter when placement removes it from `replicas`. Placement therefore releases its
-    // data only in a later step.
+    // In a `raft` group, the dead replica is still a voter when placement removes it from `replicas`. Placement
+    // therefore releases its data only in a later step.
     assert_eq!(
         effects(World::voting),
         [

@@ -77,7 +77,8 @@ impl Writer {
         self.write_at(line, None).await
     }
 
-    /// Like [`Writer::write`], for a line about a rejected action.
+    /// Like [`Writer::write`], but for a line about a rejected action. Fails if `MAX_REJECTIONS` such lines are already
+    /// queued.
     pub(super) async fn write_rejection(&self, line: String) -> Result<(), String> {
         let place = self.rejections.clone().try_acquire_owned();
         let place =
@@ -123,7 +124,7 @@ impl Writer {
 struct Appended {
     path: PathBuf,
     file: File,
-    /// Device and inode, to detect that the path refers to another file.
+    /// Device and inode of the open file. They reveal when the path points to a different file, as after log rotation.
     identity: (u64, u64),
     /// Whether the last line may be incomplete.
     torn: bool,
@@ -137,7 +138,8 @@ impl Appended {
             path: path.to_owned(),
             file,
             identity: (about.dev(), about.ino()),
-            // A previous process may have crashed in the middle of a line. A false positive only adds an empty line.
+            // A previous process may have crashed in the middle of a line. If `torn` is set needlessly, the file only
+            // gets an extra empty line.
             torn: about.len() > 0 && !ends_with_line(path),
         })
     }

@@ -161,7 +161,8 @@ impl Audit {
         {
             let reason = format!("cannot write the audit log ({reason})");
             let error = RequestError::Stopped { reason };
-            // A slow disk may still write the first entry, so a second entry states that the action did not start.
+            // The failed write of the `begin` entry may still complete on a slow disk. Queue an `end` entry that
+            // records that the action did not start.
             self.write_later(scope.end((error.code(), error.to_string())));
             return Err(error_to_status(&error));
         }

@@ -114,10 +114,11 @@ async fn a_disconnect_during_the_action_is_logged() {
     while !path.exists() || lines(&path).is_empty() {
         let _ = tokio::time::timeout(std::time::Duration::from_millis(5), &mut never_done).await;
     }
-    // Gives the action time to start after its first entry is written.
+    // Keep polling for 50 ms, so that the action starts after its `begin` entry is written.
     let _ = tokio::time::timeout(std::time::Duration::from_millis(50), &mut never_done).await;
     drop(never_done);
-    // The thread writes in order, so the previous entry is in the file once this write completes.
+    // Flush the audit file with a dummy entry. The writer thread works in order, so all earlier entries are on disk
+    // afterwards.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     assert_eq!(lines(&path)[1]["outcome"], "abandoned");
 }
@@ -137,7 +138,8 @@ async fn a_disconnect_before_the_action_is_logged() {
         "the first entry is being written"
     );
     drop(leaving);
-    // The thread writes in order, so the previous entry is in the file once this write completes.
+    // Flush the audit file with a dummy entry. The writer thread works in order, so all earlier entries are on disk
+    // afterwards.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     let written = lines(&path);
     assert_eq!(
@@ -196,7 +198,8 @@ async fn rejections_above_the_limit_are_only_counted() {
     tokio::time::pause();
     tokio::time::sleep(std::time::Duration::from_secs(601)).await;
     tokio::time::resume();
-    // The thread writes in order, so the previous entry is in the file once this write completes.
+    // Flush the audit file with a dummy entry. The writer thread works in order, so all earlier entries are on disk
+    // afterwards.
     audit.write(json!({}), AuditPhase::End).await.unwrap();
     let reported = &lines(&path)[102];
     assert_eq!(

@@ -25,7 +25,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-/// A service with authentication.
+/// Wraps a gRPC service and authenticates each call before passing it on.
 #[derive(Clone, Debug)]
 pub struct AuthenticationCheck<S> {
     inner: S,
@@ -103,7 +103,7 @@ where
     }
 }
 
-/// A call in flight.
+/// The response future of a call that went through the authentication check.
 pub enum Passing<F> {
     /// The call was rejected. Holds the error response until the future returns it.
     Rejected(Option<http::Response<Body>>),
@@ -140,16 +140,16 @@ enum Side {
     Response,
 }
 
-/// The request or response body of a call, cut off when the caller's token becomes invalid. Both directions need this
-/// wrapper, because a service continues to read a stream even if it can no longer respond.
+/// Wraps the request or response body of a call, and ends it when the caller's token becomes invalid. The request body
+/// needs this wrapper too, because a service keeps reading a stream even after its response has ended.
 struct AuthorizedBody {
     /// The wrapped body. `None` once the body has ended.
     inner: Option<Body>,
     side: Side,
     caller: Caller,
     ends: CancellationToken,
-    /// A future that completes when the token becomes invalid. It is created only if the inner body has no data ready,
-    /// which is rare for most calls.
+    /// A future that completes when the token becomes invalid. It is created lazily, when the inner body first has no
+    /// data ready, so most calls never allocate it.
     waiting: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 

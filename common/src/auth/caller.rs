@@ -15,7 +15,7 @@ pub(super) struct InForce {
     pub(super) id: TokenId,
     pub(super) record: TokenRecord,
     rejections: Arc<RejectionLog>,
-    /// Why the token's calls were ended. Empty while they may run.
+    /// Why the calls that use this token were cancelled. Unset while the token is valid and unchanged.
     why: OnceLock<Over>,
     over: CancellationToken,
 }
@@ -112,8 +112,8 @@ impl Caller {
         self.may(Right::Admin, scope)
     }
 
-    /// Checks that the caller may read at least one keyspace. Such a caller may see all nodes, and those keyspaces that
-    /// it may read.
+    /// Checks that the caller may read at least one keyspace. This is required to list the nodes and the caller's
+    /// readable keyspaces.
     ///
     /// # Errors
     /// If the caller cannot read any keyspace.
@@ -157,8 +157,8 @@ impl Caller {
         }
     }
 
-    /// Returns the signal that is cancelled when the caller's token becomes invalid or its rights change. `None` if the
-    /// caller has no token record.
+    /// Returns a `CancellationToken` that fires when the caller's token becomes invalid or its rights change. `None`
+    /// for the root token and for unauthenticated callers.
     pub(super) fn ends(&self) -> Option<&CancellationToken> {
         match &self.0 {
             CallerKind::Anyone | CallerKind::Root => None,

@@ -34,7 +34,7 @@ pub struct Guard {
     known: RwLock<Known>,
     clock: Clocked,
     rejections: Arc<RejectionLog>,
-    /// 1 while the metadata store holds tokens that this process cannot read.
+    /// Gauge that is 1 while this process cannot read the token table in the metadata store.
     unreadable: IntGauge,
 }
 
@@ -51,8 +51,8 @@ impl std::fmt::Debug for Clocked {
 #[derive(Debug, Default)]
 struct Known {
     revision: Option<Revision>,
-    /// The last time that a direct call to the metadata store returned a newer token table. `None` if all tables so far
-    /// came from the watch.
+    /// When a direct call to the metadata store last returned a newer token table. `None` if all tables so far came
+    /// from the metadata watch.
     answered: Option<Instant>,
     tokens: HashMap<TokenId, Arc<InForce>>,
     /// The error, if the latest token table in the metadata store could not be read.
@@ -89,7 +89,7 @@ pub(super) struct Shown<'a> {
 }
 
 impl Guard {
-    /// Reads the files that the settings name. Rejected calls are counted in the service's metrics.
+    /// Creates a guard and reads the secret files from `config`. The guard counts rejected calls in `metrics`.
     ///
     /// # Errors
     /// If a file cannot be read or contains no valid secret, or if the settings contradict each other.
@@ -140,12 +140,12 @@ impl Guard {
         }
     }
 
-    /// Stores a token table from the watch. For a change event, `asked` is `None`, and the table is ignored unless it
-    /// is newer than the known one.
+    /// Stores a token table that the metadata watch delivered. If the table comes from a change event, `asked` is
+    /// `None`, and the table is ignored unless it is newer than the known one.
     ///
-    /// For a complete listing, `asked` is the time at which the listing was requested. The listing replaces all tokens
-    /// that were known at that time, even if its revision is lower, because restoring the store from a snapshot rolls
-    /// the revision back. Only tokens from a direct call after `asked` can be newer than the listing.
+    /// If the table comes from a complete listing, `asked` is the time at which the listing was requested. The listing
+    /// replaces the known table even if its revision is lower, because restoring the store from a snapshot rolls the
+    /// revision back. The exception is a newer table that a direct call returned after `asked`.
     pub fn hear(&self, table: &TokenTable, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let news = known.news(table.revision, asked);
@@ -167,8 +167,8 @@ impl Guard {
     /// metric and logs an error every 60 s.
     pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // Adopt the revision of the unreadable table, so that a repaired table counts as newer. The repaired revision
-        // may still be below that of the last readable table.
+        // Adopt the revision of the unreadable table, so that a later repaired table counts as newer. After a restore
+        // of the store, the repaired table's revision may be below that of the last readable table.
         if known.news(revision, asked) != News::None {
             known.revision = Some(revision);
         }
@@ -209,8 +209,8 @@ impl Guard {
         }
     }
 
-    /// Ends the calls and streams of expired tokens. The tokens stay in the table, because the wall clock may have been
-    /// ahead and may be corrected.
+    /// Ends the calls and streams of expired tokens. The tokens stay in the table, so that they work again if the wall
+    /// clock was ahead and is set back.
     fn end_those_expired_by(&self, wall_ms: u64) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let expired = |token: &&mut Arc<InForce>| token.record.is_expired(wall_ms) && Arc::strong_count(token) > 1;
@@ -276,7 +276,8 @@ impl Guard {
         }
     }
 
-    /// Counts and logs a rejected call. An invalid id is not logged, because it can be any text.
+    /// Counts and logs a rejected call. Omits a malformed token id from the log, because the client could put any text
+    /// there.
     fn refuse(&self, reason: Reason, id: Option<&str>, shown: &Shown<'_>) -> RequestError {
         let id = id.filter(|id| [ROOT, INTERNAL].contains(id) || text::id_of(id).is_some());
         self.rejections.note(reason, id, shown.peer, shown.path);

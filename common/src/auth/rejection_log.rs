@@ -118,7 +118,7 @@ impl RejectionLog {
         }
     }
 
-    /// Counts the call. Returns whether to log it.
+    /// Increments the rejection metric. Returns whether the rate limit allows a log line for this call.
     fn counts(&self, reason: Reason) -> bool {
         self.count.with_label_values(&[reason.label()]).inc();
         let now = self.clock.now().mono;

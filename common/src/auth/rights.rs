@@ -36,7 +36,7 @@ impl Scope {
         }
     }
 
-    /// The text form.
+    /// Returns the keyspace name, or `*` for all keyspaces.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -45,7 +45,7 @@ impl Scope {
         }
     }
 
-    /// Whether a right with this scope applies to `wanted`. If `wanted` is `*`, only `Scope::All` covers it.
+    /// Whether this scope includes the keyspace named `wanted`. If `wanted` is `*`, only `Scope::All` includes it.
     fn covers(&self, wanted: &str) -> bool {
         match self {
             Scope::All => true,

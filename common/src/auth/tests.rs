@@ -294,7 +294,7 @@ async fn end(mut response: Body) -> Code {
         Some(Ok(frame)) => Status::from_header_map(frame.trailers_ref().expect("the last frame must have trailers"))
             .unwrap()
             .code(),
-        // The request stream ended first, and the service returned that stream's error.
+        // The request stream was cancelled first, and the echo service passed that error on in its response.
         Some(Err(status)) => status.code(),
         None => panic!("the stream ended without a status"),
     }

@@ -66,8 +66,8 @@ impl Secret {
 }
 
 impl SecretHash {
-    /// The hash to compare against when no token was found, so that the check takes the same time. No known secret has
-    /// this hash.
+    /// A dummy hash to compare against if the token does not exist, so that the check takes the same time. No known
+    /// secret has this hash.
     pub(super) const PLACEHOLDER: Self = Self([0; BYTES]);
 
     /// Whether the hash belongs to the secret. Takes constant time.

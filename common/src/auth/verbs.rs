@@ -25,11 +25,11 @@ pub enum Verb {
     ResolveTransaction,
     /// Makes a consistent cut of all groups for a backup.
     BeginBackup,
-    /// Reads the data of a group from a cut.
+    /// Reads the data of a group from a backup's consistent cut.
     ReadBackup,
-    /// Extends the lifetime of a cut.
+    /// Extends the lifetime of a backup's consistent cut.
     KeepBackup,
-    /// Releases a cut.
+    /// Releases a backup's consistent cut.
     EndBackup,
     /// Creates a token.
     CreateToken,
@@ -89,10 +89,9 @@ impl Verb {
         }
     }
 
-    /// Whether `admin` in the affected keyspace is sufficient for this action. Other actions need `admin` in all
-    /// keyspaces, because their effect is not limited to one. Transactions and nodes can involve several keyspaces. A
-    /// cut includes every keyspace that supports transactions. A token can grant any right, so its creator must have
-    /// all rights.
+    /// Whether the `admin` right in the affected keyspace is sufficient for this action. All other actions need `admin`
+    /// in all keyspaces. Transactions and nodes can involve several keyspaces, and a backup covers every keyspace that
+    /// supports transactions. A new token can carry any right, so its creator must have all rights.
     #[must_use]
     pub const fn is_of_one_keyspace(self) -> bool {
         match self {

@@ -9,7 +9,7 @@
 use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 
-/// What operators have changed since the keyspace was created.
+/// The state of a keyspace's option changes: the change in progress, if any, and earlier mode changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alteration {
     /// The options that the keyspace is changing to. `None` if no change is in progress.
@@ -21,8 +21,8 @@ pub struct Alteration {
 }
 
 impl KeyspaceSpec {
-    /// Applies the given options to `current`. If an option is omitted and currently has its default value, it gets the
-    /// default for the new mode and replication factor.
+    /// Returns `current` with the options of this spec applied. An omitted option that currently has its default value
+    /// gets the default for the new mode and replication factor.
     fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
@@ -115,8 +115,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether the change in progress must still wait for the group with this configuration, because the group has not
-    /// changed its mode yet or lacks in-sync replicas.
+    /// Whether the option change must still wait for `group`. This is the case if the group has not changed its mode
+    /// yet, or has too few in-sync replicas for the new options.
     fn waits_for(&self, group: &GroupConfiguration) -> bool {
         let (now, target) = (&self.options, self.target());
         let members = group.replicas.iter().filter(|node| group.is_in_sync(**node)).count();
@@ -138,8 +138,8 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // A change from `sync` to `async` disables transactions, and one to `raft` or `paxos` cannot be cancelled.
-        // Either change therefore begins only when all groups are ready, with every replica in sync.
+        // Leaving `sync` starts only when all groups are ready and every replica is in sync. The reason is that a
+        // change to `async` disables transactions, and a change to `raft` or `paxos` cannot be cancelled.
         let leaves_sync =
             from == Mode::Sync && (next.is_voting() || (next == Mode::Async && self.options.mode == from));
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
@@ -223,7 +223,8 @@ mod tests {
         assert!(k.continue_alter(&unchanged));
         change_mode(&mut k, "sync").unwrap();
         assert!(k.continue_alter(&unchanged));
-        // A primary that still uses the previous cluster map can change its group to `async`.
+        // The change back to `sync` must wait for the groups, because a primary with the previous cluster map could
+        // still switch its group to `async`.
         assert!(!k.continue_alter(&unchanged));
         assert_eq!(k.options, KeyspaceOptions::of(Mode::Async, 3));
         assert!(k.continue_alter(&[group(&k, 3)]));

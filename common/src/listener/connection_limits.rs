@@ -21,8 +21,8 @@ use tonic::transport::Server;
 /// exists because each such call costs the server about 1 KiB of memory. Above the limit, h2 closes the connection with
 /// all its calls (`too_many_resets`).
 ///
-/// If a server stalls for some seconds, all calls that timed out in the meantime arrive as cancelled. h2's default of
-/// 20 would treat them as an attack.
+/// If a server stalls for some seconds, all calls that timed out meanwhile arrive already cancelled. With its default
+/// limit of 20, h2 would mistake them for an attack.
 const CANCELLED_BEFORE_ACCEPT_MAX: usize = 20_000;
 
 /// Connection settings of a service: the section `connections`.
@@ -223,8 +223,8 @@ mod tests {
         Request::new(HealthCheckRequest::default())
     }
 
-    /// Serves health checks on a separate thread. The thread stalls from the first message on `stall` until the
-    /// next one.
+    /// Starts a health service on its own thread and returns its address. A message on `stall` freezes the server, and
+    /// the next message resumes it.
     fn serve_apart(stall: mpsc::Receiver<()>) -> SocketAddr {
         let (reported, address) = mpsc::channel();
         std::thread::spawn(move || {

@@ -7,10 +7,10 @@
 //!
 //! # Implementation
 //! Services normally enforce the deadline themselves ([`timeout::in_time`]). This layer handles responses that are
-//! late, for example on an overloaded machine. tonic's timer would end such a call as `CANCELLED` without details, and
-//! no outer layer can change that status. This layer therefore runs directly inside tonic's timeout and has no timer of
-//! its own. When tonic's timer fires, tonic polls the inner service once more before it checks the time. This layer
-//! started its clock slightly earlier, so it already sees the deadline as expired.
+//! still late, for example on an overloaded machine. tonic's own timeout would end such a call as `CANCELLED` without
+//! details, and no outer layer can change that status. This layer therefore sits directly inside tonic's timeout and
+//! needs no timer. When tonic's timer fires, tonic first polls this layer once more. This layer's deadline is slightly
+//! earlier than tonic's, so the layer returns its own error in that poll.
 //!
 //! # Limitations
 //! After the response headers, a stream has no deadline. tonic does not limit it either.
@@ -26,8 +26,9 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 
-/// Calls that change nothing. For all other calls, this layer cannot know whether they were applied.
-/// `Transactions/GetOutcome` is not a read: with `settle`, it aborts the transaction.
+/// The gRPC methods that change nothing, so that a late call can fail with `DEADLINE_EXCEEDED`. A late call to any
+/// other method has an unknown outcome. `Transactions/GetOutcome` is not listed, because its `settle` option aborts the
+/// transaction.
 const READS: &[&str] = &[
     "/fulcrum.v1.Kv/OpenSession",
     "/fulcrum.v1.Kv/Get",
@@ -80,7 +81,7 @@ where
         Answering {
             until: time.and_then(|time| Instant::now().checked_add(time)),
             late: too_late(request.uri().path()),
-            // tonic's calls are futures, so nothing runs before the first poll.
+            // The call has not started yet: the inner future does nothing until it is first polled.
             begun: false,
             inner: self.inner.call(request),
         }
@@ -97,7 +98,7 @@ fn too_late(path: &str) -> fn() -> RequestError {
     }
 }
 
-/// A call in flight.
+/// The response future of `DeadlineLayer`. It returns a typed error if it is polled after the call's deadline.
 pub struct Answering<F> {
     inner: F,
     until: Option<Instant>,

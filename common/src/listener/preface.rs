@@ -20,7 +20,7 @@ const PREFACE_BYTES: usize = 24;
 /// A connection that fails with `TimedOut` if the HTTP/2 preface is not complete in time.
 pub struct PrefaceTimeout<C> {
     connection: C,
-    /// `None` after the preface is complete.
+    /// The number of preface bytes still missing, and the timer. `None` once the preface is complete.
     awaited: Option<Awaited>,
 }
 

@@ -30,8 +30,8 @@ impl ClusterStore {
         Ok(self.change_map(change).await?.1)
     }
 
-    /// Takes the next step of a change if the groups are ready for it ([`Keyspace::continue_alter`]). Does nothing if
-    /// the stored keyspace differs from its copy in the map `known`.
+    /// Takes the next step of a keyspace's option change if its groups are ready ([`Keyspace::continue_alter`]). Does
+    /// nothing if the keyspace in the store has changed since the map `known` was read.
     pub async fn continue_alter(&self, known: &ClusterMap, id: KeyspaceId) -> Result<(), StoreError> {
         let groups = try_join_all(known.groups_of(id).map(|group| self.configuration(group))).await?;
         let groups: Option<Vec<_>> = groups.into_iter().collect();

@@ -29,7 +29,8 @@ pub(super) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Resul
     durable_file::publish_draft(directory, name)
 }
 
-/// Writes and syncs the new content of a file. Readers still see the old content until the draft is published.
+/// Writes the checksum and the new content to a temporary file, and syncs it. Readers see the old content until
+/// `publish_draft` renames that file.
 pub(super) fn write_draft(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let checksum = crc32fast::hash(content).to_le_bytes();
     durable_file::write_draft(directory, name, &[&checksum, content])

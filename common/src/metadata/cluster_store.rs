@@ -42,7 +42,7 @@ const START_RETRY: Duration = Duration::from_millis(200);
 
 /// Maximum number of attempts to change the map. An attempt fails if the map changes meanwhile.
 const MAP_ATTEMPTS: u32 = 16;
-/// Maximum number of map parts in one transaction. A part has up to 20 KiB, and a transaction can hold 1.5 MiB.
+/// Maximum number of map parts in one transaction. A keyspace's part has up to 20 KiB, a transaction up to 1.5 MiB.
 const PARTS_IN_A_TRANSACTION: usize = 64;
 const EVENTS_BUFFERED: usize = 256;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -131,7 +131,7 @@ pub enum ClusterEvent {
         error: StoreError,
         /// Revision of the unreadable tokens.
         revision: Revision,
-        /// See [`ClusterEvent::Tokens`].
+        /// When the tokens were listed. See [`ClusterEvent::Tokens`].
         asked: Option<Instant>,
     },
 }
@@ -168,8 +168,7 @@ impl ClusterStore {
         };
         let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
         let absent = store.map_unchanged(MapVersion::ZERO);
-        // The map exists whether the transaction succeeded or its comparison failed. If the outcome is unknown, the
-        // read below checks whether the map exists.
+        // Create the map if it is absent. The read below verifies that it exists, whatever the outcome.
         match store.metadata.txn(vec![absent], vec![empty]).await {
             Ok(_) | Err(MetadataError::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
@@ -227,7 +226,7 @@ impl ClusterStore {
         read(&reader)
     }
 
-    /// Loads the current map for a change. A map in format 1 is first split into one part per keyspace.
+    /// Loads the current map so that the caller can change it. Converts a map of format 1 first.
     pub(super) async fn load_map_to_change(&self) -> Result<ClusterMap, StoreError> {
         for _ in 0..MAP_ATTEMPTS {
             let read = |reader: &MapReader| {
@@ -242,8 +241,9 @@ impl ClusterStore {
         Err(map_is_busy())
     }
 
-    /// Splits a map of format 1: writes a part for each keyspace, then a head without the keyspaces. If the map changes
-    /// meanwhile, the split stops and has no effect. `parts` lists the parts that an earlier attempt left behind.
+    /// Converts a map stored as a single value (format 1): writes one part per keyspace, then replaces the head key
+    /// with one that omits the keyspaces. If the map changes meanwhile, the conversion stops and has no effect. `parts`
+    /// lists the parts that an earlier attempt left behind.
     async fn split_map(&self, map: &ClusterMap, parts: Vec<KeyspaceId>) -> Result<(), StoreError> {
         let stale = parts.into_iter().filter(|id| map.keyspace(*id).is_none());
         let mut ops: Vec<Op> = stale
@@ -304,8 +304,8 @@ impl ClusterStore {
         options: KeyspaceOptions,
     ) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
         let (live, drained) = self.live_and_drained().await?;
-        // Replicas store their data under the id of the group. A store that was restored from a snapshot must not reuse
-        // the id of a group that the snapshot lacks. A random gap in the ids prevents this reuse.
+        // Skip a random number of ids. Otherwise, a store restored from a snapshot could reuse the id of a group that
+        // was created after the snapshot. That would be unsafe, because replicas store their data under the group id.
         let gap = u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX);
         let gap = if self.metadata.can_roll_back() { gap } else { 0 };
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
@@ -386,9 +386,9 @@ impl ClusterStore {
                 self.change_map(change).await?;
                 return Ok(NodeLease { lease });
             }
-            // The map already has this node, so only the lease is written. An upgraded node that restarts must not
-            // convert the map to a newer format. The transaction still checks the map's version, because an operator
-            // can remove the node in the meantime.
+            // The map already has this node, so write only its lease key. Writing the map could convert it to a newer
+            // format, which the restart of an upgraded node must not do. Still check the map's version, because an
+            // operator may remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
             if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![alive.clone()]).await? {
                 return Ok(NodeLease { lease });
@@ -448,7 +448,7 @@ impl ClusterStore {
             return Ok(());
         }
         let unchanged = Compare::new(key.clone(), found.map_or(Revision::ABSENT, |found| found.mod_revision));
-        // The outcome does not matter. If a concurrent write wins, the node records its next version later.
+        // Ignore a failed comparison. If a concurrent write wins, the node records its next disk version later anyway.
         self.metadata
             .txn(vec![unchanged], vec![Op::put(key, version.to_string())])
             .await?;
@@ -485,7 +485,8 @@ impl ClusterStore {
         proposal: GroupConfiguration,
     ) -> Result<CasResult, StoreError> {
         if expected == ConfigVersion::ZERO {
-            // Revision 0 in a comparison means that the key is absent. The write would then recreate a dropped group.
+            // Reject version 0, because a comparison with revision 0 succeeds if the key is absent. The write would
+            // then recreate a dropped group.
             return self.lost(group).await;
         }
         let key = self.configuration_key(group);
@@ -506,9 +507,9 @@ impl ClusterStore {
 
     /// Reports the current metadata, then every change.
     ///
-    /// After an interruption or compaction, the watcher lists all keys again and reports only newer values. Tokens are
-    /// an exception: the watcher reports them after each listing, because a store that was restored from a snapshot can
-    /// hold older ones. If a value changes several times in a short time, the watcher may report only the last change.
+    /// After an interruption or compaction, the watcher lists all keys again and reports only newer values. The
+    /// exception is the token table, which it reports after every listing, because a restored store can hold an older
+    /// table. If a value changes several times in a short time, the watcher may report only the last change.
     ///
     /// Logs and skips values that cannot be read, except tokens ([`ClusterEvent::TokensUnreadable`]). Must be called
     /// within a Tokio runtime. The watch runs until the stream is dropped.
@@ -545,7 +546,7 @@ fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
     })
 }
 
-/// Reorders the replicas of a new group so that `replicas[0]` is the first to campaign.
+/// Rotates the replica list of a new group so that the preferred primary, `replicas[0]`, campaigns first.
 ///
 /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. Placement puts the preferred
 /// primary at the front of its list.
@@ -597,10 +598,9 @@ impl Watcher {
         };
         let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
         let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
-        // If the metadata key of the tokens is missing, an operator has removed it, or the store was restored to a
-        // state before the first token. All reported tokens are then invalid. If the map is missing too, the store has
-        // lost all its data, which proves nothing about the tokens. The watcher then checks again after the next
-        // listing with a map.
+        // Detect a vanished token table. Either an operator deleted its key, or the store was restored to a state
+        // before the first token. All previously reported tokens are then invalid. If the map is missing too, the store
+        // has lost all its data, so keep the tokens until a listing contains a map again.
         let has_map = is_there(&map_key);
         let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
         self.reported
@@ -613,7 +613,7 @@ impl Watcher {
             let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
             sent.map_err(|_| ReceiverDropped)?;
         }
-        // Load the map's parts first, because the map is assembled when its head is reported. Then report the map
+        // Load all parts of the map first, because `report` assembles the map when it sees the head key. Report the map
         // before the configurations, because receivers need the map to use a configuration.
         self.map.replace(&listing.entries);
         let (maps, others): (Vec<_>, Vec<_>) = listing.entries.into_iter().partition(|kv| kv.key == map_key);
@@ -624,8 +624,8 @@ impl Watcher {
             Ok(changes) => changes,
             Err(error) => return Ok(error.to_string()),
         };
-        // The store may have been restored from a snapshot since the listing. The store's revision is then lower than
-        // the listing's, and the watch would report nothing until the store reaches that revision again.
+        // Check that the store was not restored from a snapshot since the listing. Its revision would then be lower
+        // than the listing's, and the watch would report nothing until the store reached that revision again.
         match self.store.metadata.list(&tokens_key).await {
             Ok(now) if now.revision < listing.revision => {
                 return Ok("the metadata store was restored to an earlier state".to_owned());

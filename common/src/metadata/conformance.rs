@@ -25,13 +25,14 @@ pub trait Subject: Send + Sync {
     /// Duration of leases in the tests. It must be short enough to wait for.
     fn ttl(&self) -> Duration;
 
-    /// Current time of the clock that ends leases.
+    /// Current time on the clock that the store uses for lease expiry.
     fn now(&self) -> Mono;
 
-    /// Lets time pass. Leases that have expired by then end shortly afterwards.
+    /// Advances the store's clock by `time`, or sleeps if the store uses real time. The store ends expired leases
+    /// shortly afterwards.
     async fn pass(&self, time: Duration);
 
-    /// Makes the store drop its history of changes.
+    /// Compacts the store, so that it drops its history of changes.
     async fn forget_changes(&self);
 }
 
@@ -163,7 +164,7 @@ pub async fn the_largest_transaction_is_one_change(subject: &dyn Subject) {
     let store = subject.store();
     let start = start_of(&*store).await;
     let mut changes = store.watch("/", start.next()).await.unwrap();
-    // The keys are not sorted.
+    // Use keys in unsorted order, to check that the watch reports them in the order of the operations.
     let keys: Vec<String> = (0..MAX_TXN_OPS)
         .map(|i| format!("/{}", (i * 7) % MAX_TXN_OPS))
         .collect();
@@ -308,7 +309,8 @@ pub async fn a_watch_of_dropped_changes_ends_with_an_error(subject: &dyn Subject
         start < compacted && compacted <= now,
         "compacted {compacted}, current revision {now}"
     );
-    // After a new listing, a watch from the next revision misses nothing.
+    // After the error, the watcher lists the keys again. A new watch that starts right after the listing's revision
+    // must miss no change.
     let mut changes = store.watch("/a", now.next()).await.unwrap();
     let fourth = put(&*store, "/a", "4").await;
     assert_eq!(next(&mut changes).await.unwrap().revision(), fourth);

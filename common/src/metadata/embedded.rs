@@ -49,7 +49,7 @@ struct Inner {
     changed: watch::Sender<Revision>,
 }
 
-/// The decision about a write request: apply a change and then respond, or respond at once without a change.
+/// How to handle a write request: apply a change and then respond, or respond at once without a change.
 enum Decision<T> {
     Write(MetadataChange, T),
     Answer(Result<T, MetadataError>),
@@ -95,7 +95,7 @@ impl EmbeddedMetadata {
     /// lease expires. A change that is being written to the file still takes effect.
     pub fn stop(&self) {
         self.inner.stopped.store(true, Ordering::SeqCst);
-        // Wakes the watchers.
+        // Wake the watchers, so that they notice the outage and end with an error.
         self.inner.changed.send_modify(|_| {});
     }
 

@@ -27,11 +27,11 @@ struct ConfigurationV1 {
     format: u32,
     epoch: u64,
     primary: Option<u64>,
-    /// `(node, data)`.
+    /// The in-sync set, as pairs of node id and data id.
     in_sync: Vec<(u64, u64)>,
     replicas: Vec<u64>,
-    /// Only in `raft` and `paxos`, where the group assigns the version. Otherwise, the revision of the key is the
-    /// version.
+    /// The configuration version. Stored only for `raft` and `paxos` groups, which assign it themselves. Other groups
+    /// use the revision of the key as their version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,7 +86,7 @@ struct TokenV1 {
     id: u64,
     name: String,
     sha256: String,
-    /// `keyspace:right`.
+    /// The token's rights, each in the form `keyspace:right`.
     rights: Vec<String>,
     created_ms: u64,
     expires_ms: Option<u64>,

@@ -303,8 +303,8 @@ pub trait Metadata: Send + Sync + 'static {
     /// Ends a lease now and deletes its keys.
     async fn revoke_lease(&self, lease: LeaseId) -> Result<(), MetadataError>;
 
-    /// Returns an explanation if the store was restored from an older state. Callers then read the newest known state
-    /// and can change only part of it. Only [`GuardedMetadata`] detects such a rollback.
+    /// Returns an explanation if the store was restored from an older state. In that case, reads return the newest
+    /// known state, and most keys cannot be changed. Only [`GuardedMetadata`] detects such a rollback.
     fn rollback(&self) -> Option<String> {
         None
     }

@@ -192,8 +192,8 @@ impl ClusterStore {
         }
         let mut changed = map.clone();
         changed.remove_node(node);
-        // The transaction repeats both checks. It fails if a replica was placed on the node meanwhile, because that
-        // changes the map. It also fails if the node has started, because the node then has a lease.
+        // The transaction checks again that the node is stopped and has no replicas. A new replica would change the
+        // map's version, and a started node would have a lease.
         let no_lease = Compare::new(self.node_key(node), Revision::ABSENT);
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::Delete {

@@ -51,8 +51,8 @@ impl MetadataState {
         }
     }
 
-    /// Restores a state. All leases start again with their full duration, because their holders could not renew them in
-    /// the meantime. Watchers must list the keys again.
+    /// Restores the state from a snapshot. All leases start again with their full duration, because their holders could
+    /// not renew them while the store was down. The history is empty, so watchers must list the keys again.
     pub(super) fn restore(snapshot: MetadataSnapshot, now: Mono) -> Self {
         let entries = snapshot.entries.into_iter().map(|kv| (kv.key.clone(), kv));
         let lease = |ttl| Lease {
@@ -216,7 +216,8 @@ impl MetadataState {
         }
     }
 
-    /// Returns changes of keys with a prefix, from revision `from` on, and the revision at which to continue.
+    /// Returns the changes to keys under `prefix`, starting at revision `from`. Also returns the revision at which the
+    /// next call should continue.
     ///
     /// Stops at the end of a revision once it has found `limit` changes. All changes of one revision are returned
     /// together, so there can be more than `limit`.
@@ -242,7 +243,7 @@ impl MetadataState {
                 found.push(event.clone());
             }
         }
-        // `from` can be a future revision.
+        // Do not continue before `from`, which can be a future revision.
         Ok((found, from.max(self.revision.next())))
     }
 }

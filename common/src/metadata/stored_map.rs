@@ -31,8 +31,8 @@ struct HeadV2 {
     nodes: BTreeMap<u64, NodeV1>,
     next_keyspace: u64,
     next_group: u64,
-    /// Groups that were removed after all their commits were resolved, as ranges of consecutive ids: `(first group,
-    /// length)`.
+    /// The groups that were removed after all their committed transactions had been resolved. Stored as ranges of
+    /// consecutive ids: `(first group, length)`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     drained: Vec<(u64, u64)>,
 }
@@ -108,7 +108,7 @@ struct WholeKeyspaceV1 {
     name: String,
     #[serde(flatten)]
     options: OptionsV1,
-    /// `(first slot, number of slots, group)`.
+    /// The slot table, as ranges of `(first slot, number of slots, group)`.
     slots: Vec<(u16, u16, u64)>,
 }
 
@@ -145,15 +145,15 @@ impl MapKeys {
 #[derive(Debug)]
 pub(super) struct MapReader {
     keys: MapKeys,
-    /// The parts as stored. The reader compares values, not revisions, because a store that was restored from a
-    /// snapshot reuses revisions.
+    /// The stored bytes of each keyspace's part. The reader detects changes by comparing these bytes, because a store
+    /// restored from a snapshot reuses revisions.
     parts: BTreeMap<KeyspaceId, Bytes>,
     /// The assembled map. Its nodes and next ids come from the head, and its keyspaces and groups from all readable
     /// parts.
     map: ClusterMap,
     head: Head,
-    /// Parts that cannot be read. While there are any, [`Self::map`] returns an error. With an incomplete map, nodes
-    /// would delete the data of the missing keyspaces.
+    /// The errors of the parts that cannot be read. While there are any, [`Self::map`] returns an error, because an
+    /// incomplete map would make nodes delete the data of the missing keyspaces.
     unreadable: BTreeMap<KeyspaceId, StoreError>,
 }
 

@@ -50,13 +50,13 @@ mod cut_step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// One or more write requests. Multiple requests form a coalesced request: they write different keys, and each is
-    /// evaluated on its own. Each request carries the log position that its client has seen. That position is checked
-    /// before the command is proposed and is not stored.
+    /// evaluated independently. Each request carries the log position that its client has seen. The primary checks that
+    /// position before it proposes the command. The entry does not store the position.
     Write(Vec<WriteRequest>),
     /// A transaction that touches only this group. Before the primary proposes the command, it checks that its history
     /// contains the log position that the client has seen. The entry does not store that position.
     Transact {
-        /// This group.
+        /// The group that runs the transaction.
         at: Participant,
         /// The transaction.
         request: Box<Transact>,
@@ -70,7 +70,7 @@ pub enum Command {
         /// rejected, so it cannot take the lock ahead of the older transaction.
         give_way: Option<TransactionId>,
     },
-    /// Records an abort, unless a decision exists.
+    /// Records the decision to abort a transaction, unless the transaction is already decided.
     Decide(Decide),
     /// Applies decisions to prepared transactions.
     Resolve(Vec<Resolution>),
@@ -192,7 +192,7 @@ impl Command {
     }
 }
 
-/// Returns the writes of a transaction's part. They have no conditions of their own.
+/// Converts the writes of one participant's part of a transaction to unconditional write operations.
 #[must_use]
 pub fn writes_of(part: &Part) -> Vec<WriteOp> {
     let op = |write: &KeyWrite| WriteOp {

@@ -72,8 +72,8 @@ pub fn put_option<T>(buffer: &mut BytesMut, value: Option<T>, put: impl FnOnce(&
 /// Reads a list written by [`put_list`].
 ///
 /// # Errors
-/// The list is malformed. Each item takes at least one byte, so a larger count is rejected before any memory is
-/// allocated.
+/// The list is malformed. Each item takes at least one byte, so an item count above the number of remaining bytes is
+/// rejected before any memory is allocated.
 pub fn get_list<T>(
     decoder: &mut Decoder,
     mut get: impl FnMut(&mut Decoder) -> Result<T, Malformed>,

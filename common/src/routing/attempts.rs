@@ -8,13 +8,13 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// How long a request is retried while the group has too few in-sync replicas. This is long enough for a failover, but
-/// not for an outage. The timeout starts at the first such error, not at the start of the request. Earlier attempts may
-/// have failed only because the group had no primary.
+/// How long a request is retried while the group has too few in-sync replicas. The timeout outlasts a failover, but not
+/// an outage. It starts at the first `NotEnoughReplicas` error, because the request may have spent its earlier attempts
+/// waiting for a primary.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns whether an error of a coalesced request may concern only one of its operations. Each operation must then be
-/// sent alone.
+/// Returns whether a coalesced request must be split after this error, because the error may concern only one
+/// operation. The caller must then send each operation separately.
 #[must_use]
 pub fn requires_split(error: &RequestError) -> bool {
     matches!(
@@ -64,7 +64,8 @@ impl RequestKind {
         }
     }
 
-    /// Converts an error for the caller. The outcome of a read is never unknown.
+    /// Converts an error into the error that the caller receives. A read changes nothing, so it never reports an
+    /// unknown outcome.
     #[must_use]
     pub fn final_error(self, error: RequestError) -> RequestError {
         match self {
@@ -123,7 +124,8 @@ pub struct Attempts {
     /// Time from the start of the request until the group first reported too few in-sync replicas.
     short_since: Option<Duration>,
     last: Option<Box<RequestError>>,
-    /// The error to return if no other replica still has the requested log entries or backup state.
+    /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
+    /// requested data.
     gone: Option<Box<RequestError>>,
     /// The `NoMajority` error, if a replica has returned one since the last pause. It becomes the final error if no
     /// other replica responds.

@@ -29,8 +29,8 @@ use tonic::transport::{Channel, Endpoint};
 const QUEUE: usize = 4096;
 /// Maximum number of batches that wait in the transport.
 const BATCHES_IN_FLIGHT: usize = 8;
-/// After a failed connection attempt, all requests to the node fail immediately for this duration. This keeps requests
-/// from piling up.
+/// Pause after a failed connection attempt. During the pause, all requests to the node fail immediately, so that they
+/// do not pile up.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for the node to accept a stream.
@@ -347,8 +347,8 @@ impl Outbox {
         !self.state().unanswered.is_empty()
     }
 
-    /// Fails requests that have timed out. The node may be paused or partitioned. An unsent request stays encoded in
-    /// the batch and may still be sent, so it also fails as `Lost`.
+    /// Fails timed-out requests with `Lost`, for example when the node is paused or partitioned. This includes unsent
+    /// requests, because they stay in the send queue and may still be sent.
     fn give_up(&self) {
         let now = Instant::now();
         let late = AttemptError::Lost(format!("{} did not answer in time", self.node));
@@ -405,8 +405,8 @@ async fn run(client: NodeClient, outbox: Arc<Outbox>) {
     }
 }
 
-/// Runs one stream until it fails, and returns the failure for the requests that were sent on it. Sends nothing before
-/// the node has accepted the stream, so a stream that failed to open has carried no request.
+/// Runs one stream until it fails. Returns the error to report for its requests. No request is sent until the node has
+/// accepted the stream, so a failure to open the stream is `NotSent`.
 async fn exchange(mut client: NodeClient, outbox: &Outbox) -> AttemptError {
     let node = outbox.node;
     let (batches, outbound) = mpsc::channel(BATCHES_IN_FLIGHT);

@@ -1,9 +1,9 @@
 //! The cluster's time. Routers and coordinators use it to issue client ids and to check transaction ids.
 //!
-//! Groups judge the age of a request by their replicated time. Replicated time never goes back, so it stays ahead after
-//! a fast wall clock is corrected. A timestamp from the corrected wall clock would then be rejected as too old.
-//! [`ClusterClock`] therefore asks the shard-nodes for the time of their groups and advances that time by the monotonic
-//! clock. It returns the machine's wall clock time only until some group's time is known.
+//! Groups compute the age of a request from their replicated time. Replicated time never goes back, so it stays ahead
+//! after a fast wall clock is corrected. Groups would then reject timestamps from the corrected clock as too old.
+//! [`ClusterClock`] therefore polls the shard-nodes for their groups' time and extrapolates with the monotonic clock.
+//! Until it learns a group's time, it returns the machine's wall clock time.
 
 use super::{Backends, RoutingTable};
 use crate::Clock;
@@ -63,7 +63,7 @@ pub struct ClusterClock {
     readings: Mutex<BTreeMap<NodeId, GroupTimes>>,
     /// Wakes the polling loop, which then queries the shard-nodes immediately.
     wanted: Notify,
-    /// Number of completed rounds.
+    /// Number of completed rounds of polling the shard-nodes.
     rounds: watch::Sender<u64>,
 }
 
@@ -100,8 +100,8 @@ impl ClusterClock {
         }
     }
 
-    /// Triggers a new query of the groups' time and waits up to 500 ms for it. Call this before issuing timestamps that
-    /// clients keep. A jump of the wall clocks may have advanced the groups' time since the last round.
+    /// Polls the shard-nodes for their groups' time now and waits up to 500 ms for the result. Call this before issuing
+    /// timestamps that clients keep. A wall clock jump may have advanced the groups' time since the last poll.
     pub async fn refreshed(&self) {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();

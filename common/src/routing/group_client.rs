@@ -15,7 +15,7 @@ pub struct GroupCall {
     pub to: Participant,
     /// The operation to perform.
     pub operation: Operation,
-    /// Time until the caller no longer needs a response.
+    /// How long the caller waits for a response.
     pub deadline: Duration,
     /// The caller's span, if the trace is recorded.
     pub trace: Option<TraceContext>,

@@ -20,12 +20,12 @@ pub trait RequestOwner: Send + Sized + 'static {
     /// Returns the response if its receipt proves the requested guarantees.
     ///
     /// # Errors
-    /// The receipt violates the request.
+    /// The receipt does not prove the requested guarantees.
     fn check(&self, reply: Reply) -> Result<Reply, RequestError> {
         Ok(reply)
     }
 
-    /// Notes that the first attempt failed.
+    /// Called when the first attempt fails. Does nothing by default.
     fn first_failed(&mut self, _node: NodeId, _failure: &AttemptError) {}
 
     /// Receives the result. `first` is the node of the first attempt, and `took` is the time since the request was

@@ -10,7 +10,7 @@ use fulcrum_types::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timeout of one attempt, if the request can be repeated safely. The node may be paused or partitioned.
+/// Timeout of one attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The decoded read options of a request.
@@ -91,10 +91,11 @@ impl<'a> RoutedRequestRef<'a> {
         }
     }
 
-    /// Runs the request from the step `next` until it completes, at the latest at its deadline.
+    /// Sends and retries the request, starting with the step `next`, until it succeeds, fails with a final error or
+    /// reaches its deadline.
     ///
     /// # Errors
-    /// The final error.
+    /// The request failed with an error that is not retried, or its deadline passed.
     pub async fn run(
         &self,
         table: &RoutingTable,

@@ -46,7 +46,8 @@ fn kind(operation: &Operation) -> RequestKind {
         Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
         Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
         Operation::Cut(CutOperation::Step(_)) => RequestKind::Write { idempotent: true },
-        // Only replicas with a pinned snapshot can serve these operations. Other replicas redirect.
+        // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect the
+        // request.
         Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
         // The group detects duplicates by the transaction's id.
         Operation::Transaction(_) => RequestKind::Write { idempotent: true },

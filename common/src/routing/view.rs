@@ -161,8 +161,8 @@ impl RoutingTable {
         });
     }
 
-    /// Updates the group's primary from the receipt of a response. The metadata store reports a failover only later,
-    /// and groups in `raft` and `paxos` fail over without the store.
+    /// Updates the group's primary from the receipt of a response. Receipts reveal a failover sooner than the metadata
+    /// store does. Groups in `raft` and `paxos` can also fail over while the store is down.
     pub(super) fn learn_primary(&self, reply: &Reply) {
         let claims = |message: &Bytes| receipt_of(message).and_then(Claims::read).ok();
         let claims = match reply {

@@ -1,7 +1,7 @@
 //! TLS for clients: which servers they trust, and which certificate they present.
 //!
-//! No task watches a client's files. The client reads them again for every new connection, and ignores contents that it
-//! cannot use.
+//! The client does not watch its certificate files. It rereads them for every new connection, and keeps the previous
+//! certificates if the files are invalid.
 
 use super::config::check_server_name;
 use super::live::name_of;

@@ -103,7 +103,7 @@ impl Validate for TlsConfig {
 /// Rejects text that cannot be a server name.
 ///
 /// # Errors
-/// If it is neither a DNS name nor an IP address.
+/// If `name` is neither a DNS name nor an IP address.
 pub fn check_server_name(key: &str, name: Option<&str>) -> Result<(), ConfigError> {
     match name.map(|name| (name, ServerName::try_from(name))) {
         Some((name, Err(_))) => Err(invalid(

@@ -26,7 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 
 type FirstDataReport = Box<dyn FnOnce(Result<(), String>) + Send>;
 
-/// First byte of a TLS alert. A server that requires TLS answers plain text with an alert. No HTTP/2 frame of a server
+/// First byte of a TLS alert, which a TLS-only server sends in reply to plain text. A server's HTTP/2 frame never
 /// starts with this byte.
 const TLS_ALERT: u8 = 0x15;
 

@@ -22,7 +22,7 @@ const fn failure(reason: &'static str, message: &'static str) -> HandshakeFailur
 /// The handshake exceeded its time limit.
 pub(super) const TOO_SLOW: HandshakeFailure =
     failure("timeout", "the client did not complete the TLS handshake in time");
-/// The handshake was dropped in favour of newer ones.
+/// The server dropped this handshake because it was the oldest and too many were in progress.
 pub(super) const CROWDED_OUT: HandshakeFailure =
     failure("overload", "too many concurrent TLS handshakes; dropped the oldest");
 /// The client closed the connection before it completed the handshake. Port probes do this.
@@ -185,7 +185,8 @@ fn of_alert_from_server(alert: AlertDescription) -> &'static str {
     }
 }
 
-/// Explains a problem with this process's own certificate, before other processes reject it.
+/// Explains why this process's own certificate is invalid. Other processes would reject the certificate for the same
+/// reason.
 pub(super) fn own_certificate(error: &Error) -> String {
     let advice = match error {
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {

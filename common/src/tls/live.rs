@@ -40,7 +40,8 @@ impl Tls {
     /// is not configured. Must be called within a runtime that lives as long as the value.
     ///
     /// # Errors
-    /// If a file cannot be read, the files do not match, or other processes would reject the certificate.
+    /// If a file cannot be read, the key does not match the certificate, or other processes would reject the
+    /// certificate.
     pub fn open(config: &TlsConfig, metrics: &Metrics) -> Result<Option<Arc<Self>>, ConfigError> {
         config.validate()?;
         if !config.is_on() {
@@ -159,7 +160,8 @@ struct Found {
 }
 
 impl Found {
-    /// Returns whether to log these invalid contents. They are logged once, when a second consecutive check finds them.
+    /// Returns whether to log the invalid file contents that have this fingerprint. Returns `true` only once, when a
+    /// second consecutive check finds the same contents.
     fn must_report(&mut self, fingerprint: u128) -> bool {
         let again = self.refused.replace(fingerprint) == Some(fingerprint);
         again && self.reported.replace(fingerprint) != Some(fingerprint)

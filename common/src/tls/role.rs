@@ -41,7 +41,7 @@ pub struct OnlyServices {
 }
 
 impl OnlyServices {
-    /// `encrypted` states whether the port uses TLS.
+    /// Creates the interceptor. `encrypted` is whether the port uses TLS.
     #[must_use]
     pub fn new(encrypted: bool) -> Self {
         Self {

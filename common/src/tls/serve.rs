@@ -86,9 +86,9 @@ impl Acceptor {
     }
 }
 
-/// Gives a rejected client time to read the alert. If a socket is closed while received data is unread, the operating
-/// system resets the connection. The client then loses the alert if it has not read it yet. Clients do send data before
-/// they learn that their certificate was rejected, so this function drains the socket.
+/// Drains the socket of a rejected client, so that the client can read the TLS alert. Clients send data before they
+/// learn of the rejection. Closing a socket with unread data resets the connection, and the client would then lose the
+/// alert.
 async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await?;
     let mut unread = [0; 1024];
@@ -104,7 +104,8 @@ async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
 pub enum Connection {
     /// An unencrypted connection, with its permit from the port's connection limit.
     Plain(TcpStream, Option<OwnedSemaphorePermit>),
-    /// An encrypted connection with a completed handshake, the role of the peer, and the permit.
+    /// An encrypted connection after its handshake, with the peer's role and its permit from the port's connection
+    /// limit.
     Encrypted(Box<TlsStream<TcpStream>>, PeerRole, Option<OwnedSemaphorePermit>),
 }
 

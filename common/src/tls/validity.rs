@@ -35,8 +35,8 @@ pub(super) fn not_after(roots: &Arc<RootCertStore>, certificate: &CertificateDer
     }
 }
 
-/// Whether the certificate has expired. Both arguments are in PEM format. This function checks only the
-/// expiry, because `authority` need not be the issuer of the certificate.
+/// Whether the certificate has expired. Both arguments are in PEM format. The signature is not checked, so `authority`
+/// need not be the issuer of the certificate.
 #[must_use]
 pub fn has_expired(authority: &[u8], certificate: &[u8]) -> bool {
     let mut roots = RootCertStore::empty();

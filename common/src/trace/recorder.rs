@@ -24,7 +24,7 @@ struct RecorderInner {
 }
 
 impl Recorder {
-    /// `ratio` is the fraction of requests without a parent that start a trace, from 0 to 1.
+    /// Creates a recorder. `ratio` is the sampling probability, from 0 to 1, for requests that have no parent span.
     #[must_use]
     pub fn new(sink: impl Sink, ratio: f64) -> Self {
         // Casts from floats saturate, so a ratio of 1 selects every request.

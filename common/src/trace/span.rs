@@ -1,4 +1,4 @@
-//! Spans: open ones that still collect data, and records of completed ones.
+//! Open spans, which still collect data, and the records of completed spans.
 
 use super::{Recorder, follow};
 use crate::clock::Anchor;

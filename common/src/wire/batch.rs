@@ -1,8 +1,7 @@
 //! Batch messages: messages with a single repeated field.
 //!
-//! Items are encoded one by one as they arrive, and decoded one by one as they are processed. A batch is therefore
-//! never stored as a growing vector of large structs. The bytes on the wire are those of
-//! `message { repeated Item items = 1; }`.
+//! The sender encodes each item as it arrives, and the receiver decodes each item as it processes it. This avoids a
+//! growing vector of large structs. The wire format is the same as for `message { repeated Item items = 1; }`.
 
 use super::types::micros;
 use super::v1::pipeline_op::Op;
@@ -149,15 +148,16 @@ impl BatchBuilder<v1::PipelineAnswer> {
 }
 
 impl BatchBuilder<internal::Request> {
-    /// Adds a request to read one key. Encodes `read` as the operation and `key` as its query, without copying them
-    /// into intermediate messages.
+    /// Adds a request to read one key. Encodes `read` and `key` directly into the batch, without building the nested
+    /// protobuf messages first.
     pub fn push_read_of_one(&mut self, request: &internal::Request, read: &internal::Read, key: &Bytes) {
         const KEY: u32 = 7;
         self.begin_read(request, read, encoding::bytes::encoded_len(KEY, key));
         encoding::bytes::encode(KEY, key, &mut self.encoded);
     }
 
-    /// Adds a request to read several keys, also without intermediate messages.
+    /// Adds a request to read several keys. Encodes them directly into the batch, without building the nested protobuf
+    /// messages first.
     pub fn push_read_of_many(
         &mut self,
         request: &internal::Request,
@@ -178,8 +178,8 @@ impl BatchBuilder<internal::Request> {
         flag.encode_raw(&mut self.encoded);
     }
 
-    /// Encodes a read request up to its query. `query` is the encoded length of the query, which the caller writes
-    /// next.
+    /// Encodes all fields of a read request except the query, which the caller writes next. `query` is the encoded
+    /// length of that query.
     fn begin_read(&mut self, request: &internal::Request, read: &internal::Read, query: usize) {
         const READ: u32 = 6;
         let inner = read.encoded_len() + query;
@@ -220,9 +220,9 @@ impl BatchBuilder<internal::Response> {
         about.encode_raw(&mut self.encoded);
     }
 
-    /// Adds the responses to a coalesced request. Each response becomes a separate message. All share one receipt,
-    /// which is encoded only once. `values` become [`v1::GetResponse`]s. Write outcomes become [`v1::WriteResponse`]s,
-    /// which have the same field numbers.
+    /// Adds the responses to a coalesced request, one message per operation. All messages share one receipt, which is
+    /// encoded only once. `values` holds either read values, encoded as [`v1::GetResponse`]s, or write outcomes,
+    /// encoded as [`v1::WriteResponse`]s. Both response types have the same field numbers.
     pub fn push_passthrough_many<M: Message>(
         &mut self,
         id: u64,

@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(rest, 0, "16 values of the maximum size must not fit");
         let mut full = response([MAX_VALUE_BYTES; 15]);
         let left = MAX_MESSAGE_BYTES - full.encoded_len();
-        // Overhead of one more item of this size.
+        // The bytes that protobuf encoding adds to one value of about `MAX_VALUE_BYTES`.
         let framing =
             response([MAX_VALUE_BYTES - 4096]).encoded_len() - response([]).encoded_len() - (MAX_VALUE_BYTES - 4096);
         full.items.extend(response([left - framing]).items);

@@ -296,7 +296,7 @@ mod tests {
         for place in 0..encoded.len() {
             let mut broken = encoded.to_vec();
             broken[place] = 0xff;
-            // The result does not matter. It must not panic.
+            // Reading a corrupted receipt may succeed or fail, but must not panic.
             let _ = Claims::read(&broken);
         }
     }

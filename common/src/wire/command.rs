@@ -22,8 +22,8 @@ fn with_positions(encoded: Bytes, seen: impl IntoIterator<Item = Option<LogPosit
 
 /// Decodes a command into the operation that it performs.
 ///
-/// Two fields are ignored: a transaction's group, and the older transaction that a prepare must yield to. The
-/// shard-node determines both itself.
+/// Decoding ignores the fields `Transact::at` (the transaction's group) and `Prepare::give_way` (an older transaction
+/// that has priority). The shard-node determines both itself.
 ///
 /// # Errors
 /// The command is malformed, or this version does not know its format or kind.

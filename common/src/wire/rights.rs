@@ -1,8 +1,8 @@
 //! Checks the rights that each request of the public API needs, per keyspace. This check comes before any other
 //! processing.
 //!
-//! A conditional write also requires the read right, because its outcome reveals data. Looking up an outcome requires
-//! the write right.
+//! A conditional write also requires the read right, because its outcome reveals data. Looking up the outcome of a
+//! write or transaction requires the write right.
 
 use super::status::error_to_status;
 use super::v1;
@@ -120,7 +120,7 @@ impl Needs for v1::TransactionOutcomeRequest {
 }
 
 impl Needs for v1::ListInDoubtRequest {
-    /// Without a keyspace, the response lists only the keyspaces that the caller can read.
+    /// A request without a keyspace needs no right, because the response lists only keyspaces that the caller can read.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         match self.keyspace.as_str() {
             "" => Ok(()),

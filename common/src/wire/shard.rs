@@ -11,8 +11,8 @@ use fulcrum_types::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Adds a request to a batch. `id` is the sender's id for it. With `passthrough`, the node returns the response encoded
-/// for the client, and the sender passes it on undecoded.
+/// Adds a request to a batch under the sender's request id `id`. If `passthrough` is set, the node encodes the response
+/// for the client, and the sender forwards it without decoding.
 pub fn push_request(
     batch: &mut BatchBuilder<internal::Request>,
     id: u64,
@@ -248,8 +248,8 @@ pub fn operation_errors<T>(results: &[Result<T, RequestError>]) -> Vec<internal:
     errors.collect()
 }
 
-/// Converts the errors of a coalesced request with `count` operations. Each operation occurs at most once, in ascending
-/// order.
+/// Converts the errors of a coalesced request with `count` operations. The operation numbers must be strictly ascending
+/// and below `count`.
 fn operation_errors_from_wire(
     wire: Vec<internal::OperationError>,
     count: usize,

@@ -140,8 +140,8 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
     wire
 }
 
-/// Converts an error from the wire. An unknown error code is mapped by its `action` field, which states what the caller
-/// should do.
+/// Converts an error from the wire. If this release does not know the error code, the `action` field (what the caller
+/// should do) determines the result.
 #[must_use]
 pub fn error_from_wire(error: v1::Error) -> RequestError {
     let hint = error.primary_hint.map(NodeId);
@@ -277,7 +277,8 @@ pub fn error_from_status(status: &Status) -> RequestError {
         Code::InvalidArgument | Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => {
             RequestError::Invalid { reason }
         }
-        // Includes `ResourceExhausted`: the response to an applied write can exceed a message limit.
+        // Even `ResourceExhausted` means an unknown outcome, because the response to an applied write can exceed a
+        // message size limit.
         _ => RequestError::Unknown { reason },
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tonic::Request;
 
 const HEADER: &str = "grpc-timeout";
-/// Maximum time reserved for the response to reach the client. The reserve is a tenth of the client's timeout, capped
-/// at this value.
+/// Upper limit of the time reserved for sending the response to the client. A service reserves a tenth of the client's
+/// timeout, up to this value.
 const RESPONSE_RESERVE_MAX: Duration = Duration::from_millis(50);
 /// Maximum deadline of any request. It also bounds the lifetime of requests orphaned by a broken stream.
 pub const LONGEST_DEADLINE: Duration = Duration::from_secs(60);

@@ -127,7 +127,7 @@ impl From<Mode> for v1::Mode {
 /// Converts a replication mode, which must be set.
 ///
 /// # Errors
-/// If it is not set, or this release does not know it.
+/// If the mode is not set, or this release does not know it.
 pub fn mode(wire: i32) -> Result<Mode, Malformed> {
     match v1::Mode::try_from(wire) {
         Ok(v1::Mode::Sync) => Ok(Mode::Sync),
@@ -178,7 +178,7 @@ impl From<Role> for v1::Role {
 /// Converts a role, which must be set.
 ///
 /// # Errors
-/// If it is not set, or this release does not know it.
+/// If the role is not set, or this release does not know it.
 pub fn role(wire: i32) -> Result<Role, Malformed> {
     match v1::Role::try_from(wire) {
         Ok(v1::Role::Primary) => Ok(Role::Primary),

@@ -3,14 +3,14 @@
 //! A replica that wins an epoch in an `async` keyspace opens a loss certificate. The primary of the previous epoch must
 //! then report its losses, because it knows every write that it acknowledged.
 //!
-//! An epoch is **empty** if it acknowledged nothing, because its winner never led it or never had a lease. The primary
-//! of the epoch before it must then report instead. An epoch counts as empty if a replica reports it as empty, or if
-//! its winner reports that it never led. The next winner identifies that winner from the configuration that it
-//! replaced.
+//! An epoch is **empty** if it acknowledged no write, because its election winner never served as primary or never had
+//! a lease. The primary of the preceding epoch must then report its losses instead. An epoch counts as empty if a
+//! replica reports it as empty, or if its winner reports that it never served. Each winner identifies the previous
+//! winner from the configuration that it replaced.
 //!
-//! A loss report compares the log of a former primary with the history of one epoch. The history of an empty epoch can
-//! be lost, because no acknowledgement protected it. A report against that history therefore says nothing about later
-//! epochs.
+//! A loss report compares the log of a former primary with the history of one epoch. An empty epoch acknowledged
+//! nothing, so its history can itself be lost. A comparison with that history therefore does not show what later epochs
+//! lost.
 
 use crate::configuration::Member;
 use crate::ids::Epoch;
@@ -28,17 +28,18 @@ pub struct LossReports {
 }
 
 impl LossReports {
-    /// Records that the epoch acknowledged nothing.
+    /// Records that the epoch is empty: its primary acknowledged no write.
     pub fn empty(&mut self, epoch: Epoch) {
         self.empty.insert(epoch);
     }
 
-    /// Records the winner of an epoch. The next winner learns this member from the configuration that it replaces.
+    /// Records which replica won the election for an epoch. The next winner reads this from the configuration that it
+    /// replaces.
     pub fn won(&mut self, epoch: Epoch, by: Member) {
         self.won.insert(epoch, by);
     }
 
-    /// Records that this replica led no epoch from `first` through `last`.
+    /// Records that `member` never served as primary in the epochs `first` through `last`.
     pub fn never_led(&mut self, member: Member, first: Epoch, last: Epoch) {
         self.never_led.push((member, first, last));
     }
@@ -50,16 +51,16 @@ impl LossReports {
         *known = against.max(*known);
     }
 
-    /// Whether former primaries have already reported every entry of `epoch` that epoch `new` lost. If so, reports by
-    /// other replicas add nothing.
+    /// Whether former primaries have already reported every entry of `epoch` that is missing from the history of epoch
+    /// `new`. If so, reports by other replicas add nothing.
     #[must_use]
     pub fn covers(&self, epoch: Epoch, new: Epoch) -> bool {
         let covered = self.reported.get(&epoch).is_some_and(|against| *against >= new);
         covered || epoch < new && self.reported.range(epoch..new).any(|(_, against)| *against >= new)
     }
 
-    /// Returns the epoch whose primary must report its losses for the certificate of `new`. Epoch 0 means that nothing
-    /// was acknowledged before.
+    /// Returns the epoch whose primary must report its lost writes for the loss certificate of epoch `new`. Returns
+    /// epoch 0 if no earlier epoch acknowledged a write.
     #[must_use]
     pub fn due(&self, new: Epoch) -> Epoch {
         let mut epoch = new.prev();
@@ -69,7 +70,7 @@ impl LossReports {
         epoch
     }
 
-    /// Whether all losses at the start of epoch `new` are known.
+    /// Whether the reports identify every entry that the failover to epoch `new` lost.
     #[must_use]
     pub fn extent_known(&self, new: Epoch) -> bool {
         let due = self.due(new);

@@ -12,7 +12,8 @@ use crate::mode::Mode;
 pub struct Member {
     /// The node.
     pub node: NodeId,
-    /// Identity of its data. A node that may have lost acknowledged data takes a new id and is no longer this member.
+    /// Identity of the replica's data. A node that may have lost acknowledged data takes a new data id and then counts
+    /// as a different member.
     pub data: DataId,
 }
 
@@ -28,7 +29,8 @@ impl Member {
 /// A change of the replication mode. The cluster map requests it, and each group of the keyspace carries it out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModeChange {
-    /// Counts the mode changes of the keyspace, from 1. A node with an old cluster map cannot undo a newer change.
+    /// Sequence number of this mode change in its keyspace, starting at 1. It prevents a node with an old cluster map
+    /// from undoing a newer change.
     pub number: u64,
     /// The new mode.
     pub to: Mode,
@@ -80,7 +82,7 @@ impl GroupConfiguration {
         self.mode(initial).may_lose_writes() || epoch < self.left_async_in
     }
 
-    /// Whether `node` is in the in-sync set, with any data id.
+    /// Whether `node` is in the in-sync set, regardless of its data id.
     #[must_use]
     pub fn is_in_sync(&self, node: NodeId) -> bool {
         self.in_sync.iter().any(|m| m.node == node)
@@ -92,7 +94,8 @@ impl GroupConfiguration {
         self.in_sync.contains(&member)
     }
 
-    /// Version of the record in the metadata store that this configuration, or at least `replicas`, comes from.
+    /// Version of the metadata store record that this configuration comes from. In `raft` and `paxos`, only `replicas`
+    /// comes from that record.
     #[must_use]
     pub fn store_version(&self) -> ConfigVersion {
         if self.version.is_assigned_by_group() {

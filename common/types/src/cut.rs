@@ -125,7 +125,7 @@ impl CutOperation {
 pub enum CutAnswer {
     /// The point at which the group paused. The group is still paused, or stayed paused until the resume.
     Paused(CutPoint),
-    /// The pause had already ended, or belongs to another cut.
+    /// The pause for this cut has already ended, or the group is paused for another cut.
     Lapsed,
     /// The step was applied.
     Done,
@@ -138,7 +138,7 @@ pub enum CutAnswer {
 /// One page of a pinned snapshot, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CutPage {
-    /// Committed values. Intents are not applied.
+    /// Committed values, without the effect of any intents.
     pub rows: Vec<(Bytes, Versioned)>,
     /// Intents on keys of the same range.
     pub intents: Vec<CutIntent>,
@@ -170,7 +170,7 @@ pub enum CutVerdict {
     Committed(Fingerprint),
     /// Not committed before the cut. If the transaction commits later, that commit is not part of the cut.
     NotCommitted,
-    /// The snapshot has no record. The transaction is so old that a commit record may have been deleted, so this cut
-    /// cannot decide.
+    /// The snapshot has no record of the transaction, which is so old that its commit record may have been deleted. The
+    /// cut cannot determine the outcome.
     Expired,
 }

@@ -13,7 +13,7 @@ pub struct DataSize {
 }
 
 impl DataSize {
-    /// Replaces the contribution `old` of one part of the data with `new`.
+    /// Updates the total after part of the data has changed size: subtracts `old` and adds `new`.
     pub fn replace(&mut self, old: DataSize, new: DataSize) {
         self.keys = self.keys.saturating_sub(old.keys).saturating_add(new.keys);
         self.bytes = self.bytes.saturating_sub(old.bytes).saturating_add(new.bytes);

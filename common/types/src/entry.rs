@@ -29,7 +29,7 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// Command for the state machine. Protocol cores do not look inside.
+/// Content of a log entry: a state machine command or a no-op. It is opaque to the protocol cores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// No command. A new primary appends a no-op as its first entry.

@@ -88,7 +88,7 @@ pub enum RequestError {
         group: GroupId,
         /// The position from which the watch wanted to continue.
         after: LogPosition,
-        /// The log starts after this index.
+        /// Index of the last compacted entry. The retained log starts after it.
         kept_after: Index,
     },
     /// The keyspace's mode does not support the requested level.
@@ -265,8 +265,8 @@ impl RequestError {
 }
 
 impl RequestError {
-    /// What failed, for use inside another error. The outer error states whether the request was applied and what to do
-    /// next.
+    /// Returns only the cause of the error, for embedding in another error's message. The outer error states whether
+    /// the request was applied and what to do next.
     #[must_use]
     pub fn why(&self) -> String {
         Cause(self).to_string()
@@ -369,7 +369,7 @@ impl fmt::Display for Cause<'_> {
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let next = match self {
-            // These reasons are complete messages.
+            // In these variants, `reason` is already the complete message.
             RequestError::Invalid { reason }
             | RequestError::Unreachable { reason }
             | RequestError::Unfinished { reason } => return f.write_str(reason),

@@ -37,7 +37,7 @@ pub enum Fsync {
 pub enum Level {
     /// Sees every write that was acknowledged before the read began. Only the primary serves it.
     Linearizable,
-    /// At most this stale. Any replica that can prove the bound serves it.
+    /// Returns data that is at most this stale. Any replica that can prove the staleness bound may serve the read.
     Bounded(Duration),
     /// Returns data at least as new as the positions in the session token.
     Session,

@@ -145,8 +145,8 @@ pub struct IdempotencyKey {
     pub client: ClientId,
     /// The client's number for this request.
     pub sequence: Sequence,
-    /// When a server issued the client's id, in milliseconds since the Unix epoch. After this time plus the retention
-    /// period, the outcome is dropped and the request is rejected as expired.
+    /// When a server issued the client's id, in milliseconds since the Unix epoch. Once the retention period has passed
+    /// since then, the group drops the outcome and rejects the request as expired.
     pub issued_at_ms: u64,
     /// The low-water mark. All requests of this client with a lower sequence number have completed. Their outcomes are
     /// dropped, and retries of them are rejected.
@@ -187,9 +187,9 @@ pub enum Query {
     Get {
         /// The keys.
         keys: Vec<Bytes>,
-        /// Whether each key comes from a separate client request. Each request must then behave as if it were sent
-        /// alone, so it must not delay the others. If one key would have to wait for a transaction's decision, the
-        /// whole query fails at once with [`RequestError::Locked`].
+        /// Whether each key comes from a separate client request. Such requests must not delay each other. If one key
+        /// would have to wait for a transaction's decision, the whole query therefore fails at once with
+        /// [`RequestError::Locked`].
         coalesced: bool,
     },
     /// Keys in order, from `start` (inclusive) to `end` (exclusive).
@@ -203,9 +203,9 @@ pub enum Query {
         /// Approximate limit in bytes.
         max_bytes: u32,
     },
-    /// Like [`Query::Scan`], but the rows are the exact state after one log entry. A watch starts with this query and
-    /// then reads the changes of later entries, so the watch receives no change twice. The query waits until the group
-    /// has resolved the committed transactions in the range.
+    /// Like [`Query::Scan`], but returns the exact state as of one log entry. A watch loads its initial state with this
+    /// query and continues from the next entry, so it receives no change twice. The query waits until the group has
+    /// resolved the committed transactions in the range.
     Current {
         /// First key.
         start: Bytes,
@@ -228,8 +228,8 @@ impl Query {
     }
 }
 
-/// Requests the changes after a cursor. This is one step of a watch. The watch requests the next step after it has
-/// processed this one.
+/// Requests one page of changes after a cursor. A watch requests the next page only after it has processed the previous
+/// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesQuery {
     /// Return changes after this cursor. `None` returns no changes, only the position up to which the log is applied.
@@ -238,8 +238,8 @@ pub struct ChangesQuery {
     pub selection: Selection,
     /// Approximate limit in bytes. Entries are never split. If there is a change, at least one entry is returned.
     pub max_bytes: u32,
-    /// Maximum time to wait for a change. If none occurs, the response reports the position up to which nothing
-    /// changed.
+    /// Maximum time to wait for a change. If none occurs, the response contains no changes, only the log position that
+    /// was reached.
     pub wait: Duration,
 }
 
@@ -250,9 +250,9 @@ pub enum Operation {
     Read(ReadRequest),
     /// Write requests of clients, in one log entry.
     ///
-    /// A single request waits for locks. Several requests form a coalesced request, and each has its own result. Each
-    /// must behave as if it were sent alone, so a request that finds a lock fails with [`RequestError::Locked`] instead
-    /// of delaying the others. No key occurs twice among coalesced requests.
+    /// A single request waits for locks. Several requests form a coalesced request, in which each has its own result
+    /// and no key occurs twice. A coalesced write to a locked key fails with [`RequestError::Locked`], so that it does
+    /// not delay the other requests.
     Write(Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
     Outcome(IdempotencyKey),
@@ -366,8 +366,8 @@ pub enum Answer {
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
     },
-    /// For [`Operation::Write`]: for each request, one outcome per write, or the error that prevented the request. If
-    /// the list has only one request, its error fails the whole operation instead.
+    /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the
+    /// operation has only one request, an error fails the whole operation and does not appear here.
     Written(Vec<Result<Vec<WriteOutcome>, RequestError>>),
     /// For [`Operation::Outcome`].
     Outcome(RecordedOutcome),

@@ -38,10 +38,11 @@ impl fmt::Display for Role {
 /// Proof of the staleness bound in a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StalenessBasis {
-    /// The primary's lease was still valid after the read was evaluated, so no other replica had acknowledged anything
-    /// newer.
+    /// The primary's lease was still valid after the read was evaluated, so no other primary can have acknowledged a
+    /// newer write.
     Lease,
-    /// After the read arrived, every in-sync replica confirmed the primary. In `raft` and `paxos`, a majority did.
+    /// After the read arrived, every in-sync replica confirmed that this replica is still the primary. In `raft` and
+    /// `paxos`, a majority confirmed it.
     ConfirmingRound,
     /// While its lease was valid, the primary sent a heartbeat that echoed this replica's own clock reading.
     HeartbeatAck,
@@ -77,7 +78,8 @@ pub struct Receipt {
     pub replica: NodeId,
     /// Role of that node's replica in the group.
     pub role: Role,
-    /// Epoch of the *entry* at `index`, for session tokens.
+    /// Epoch in which the entry at `index` was created, which can be older than the current epoch. Session tokens use
+    /// it.
     pub epoch: Epoch,
     /// The applied index that a read saw, or the index of the write. For a lookup, the index of the write that was
     /// looked up.

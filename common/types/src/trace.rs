@@ -1,7 +1,7 @@
 //! W3C trace context of a request: text in headers, 25 bytes in batches.
 //!
-//! The context travels alongside a request. It is never part of a log entry, a protocol core's input or a hash, and no
-//! behaviour depends on it.
+//! The context is sent with a request but never affects its behaviour. It is not included in log entries, hashes or the
+//! inputs of protocol cores.
 
 use std::fmt;
 

@@ -22,8 +22,9 @@ use std::time::Duration;
 /// Ids are ordered by age. Older transactions come first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId {
-    /// Start of the attempt, before its first read, in milliseconds since the Unix epoch. It follows a server's clock:
-    /// the issue time of the client's id plus the time elapsed since then. All age checks use it.
+    /// Start time of the attempt, before its first read, in milliseconds since the Unix epoch. The client computes it
+    /// from the server-assigned issue time of its client id plus the time elapsed since then. All checks of the
+    /// transaction's age use this value.
     pub begun_at_ms: u64,
     /// The client that runs the transaction.
     pub client: ClientId,
@@ -95,8 +96,8 @@ impl Participant {
     }
 }
 
-/// What a transaction read from a key. Once the key changes, it never returns to the same pair of version and value. A
-/// deleted or expired value leaves a versioned tombstone, which is kept for longer than any transaction can last.
+/// The version and value that a transaction read from a key. Once the key changes, this pair never recurs. A deleted or
+/// expired value leaves a versioned tombstone, which outlives any transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
@@ -186,7 +187,7 @@ pub struct Transact {
 pub struct PrepareRequest {
     /// Id of the attempt.
     pub id: TransactionId,
-    /// Decides conflicts under wait-die.
+    /// Priority of the transaction in lock conflicts (wait-die).
     pub priority: Priority,
     /// Fingerprint of the whole transaction.
     pub fingerprint: Fingerprint,
@@ -252,7 +253,7 @@ pub enum AbortCause {
     /// A participant stopped receiving the coordinator's heartbeats before the decision, and recorded the abort at the
     /// home group.
     Abandoned,
-    /// The client disconnected before the decision, or requested a definite outcome.
+    /// The client disconnected before the decision, or asked to abort the transaction if it was still undecided.
     Client,
     /// An operator aborted it.
     Operator,
@@ -315,14 +316,15 @@ pub enum Vote {
         /// Version of the writes if the transaction commits: the index of the first successful prepare.
         version: Version,
     },
-    /// No. The participant stores a marker, so this attempt can never commit.
+    /// No. The participant stores a transaction marker that rejects later prepares, so this attempt can never commit.
     Refused(AbortCause),
-    /// This participant already prepared, committed and resolved the transaction. The decision was to commit.
+    /// The transaction is committed, and this participant has already applied its writes.
     Resolved {
         /// Version of the writes.
         version: Version,
     },
-    /// This group holds the decision. Every [`Transact`] that returns no error gets this response.
+    /// This group has recorded the transaction's decision. A [`Transact`] always gets this response, unless it fails
+    /// with an error.
     Decided(Decision),
 }
 
@@ -388,9 +390,9 @@ pub enum Verdict {
     Commit(Fingerprint),
     /// Abort. The intents are dropped, and a marker rejects a late prepare.
     Abort {
-        /// Abort only the transaction with this fingerprint. Another transaction under the same id is not affected.
-        /// `None` aborts any transaction under the id. A sender uses `None` only after it has found the intents and
-        /// obtained the decision from their home group.
+        /// Fingerprint of the transaction to abort. Another transaction with the same id is not affected. `None` aborts
+        /// any transaction with this id. A sender uses `None` only after it has found the intents and obtained the
+        /// decision from their home group.
         of: Option<Fingerprint>,
         /// Reason for the abort.
         cause: AbortCause,
@@ -400,22 +402,22 @@ pub enum Verdict {
 /// Result of a [`Resolution`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolved {
-    /// The transaction was prepared here and is now resolved.
+    /// This resolution applied the decision to the prepared transaction.
     Now,
     /// The transaction was already resolved.
     Before,
     /// The participant had no record of the transaction. For an abort, it now stores a transaction marker. For a
-    /// commit, this result means that the marker has expired.
+    /// commit, it resolved the transaction earlier, and the marker has since expired.
     Nothing,
 }
 
-/// State of a transaction, as its home group knows it.
+/// State of a transaction, as reported by the group that was asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransactionState {
     /// Decided. Any replica may return this state.
     Decided(Decision),
-    /// This group has prepared its part and does not know the home group's decision. Only the primary returns this
-    /// state, from a linearizable read. The state holds as of the response.
+    /// This group has prepared the transaction and, at the time of the response, does not know the decision. Only the
+    /// primary returns this state, from a linearizable read.
     Promised {
         /// The home group, which knows the decision.
         home: Participant,
@@ -423,8 +425,8 @@ pub enum TransactionState {
     /// The home group has no record of the transaction. Only the primary returns this state, from a linearizable read.
     /// The transaction may still be in flight.
     NotSeen,
-    /// The group has no record of the transaction, and the transaction is too old for one to be created. A participant
-    /// that still holds the transaction must abort it. A client is told that the outcome has expired.
+    /// The group has no record of the transaction and will never create one, because the transaction is too old. A
+    /// participant that still has it prepared must abort it. A client is told that the outcome has expired.
     Expired,
 }
 
@@ -483,11 +485,11 @@ pub struct TransactionInfo {
     pub home: Participant,
     /// All its participants.
     pub participants: Vec<Participant>,
-    /// Time since it was prepared or decided here, in replicated time.
+    /// Replicated time elapsed since this group prepared or decided the transaction.
     pub age: Duration,
     /// Time since this primary last received a heartbeat from the coordinator. `None` if it never did.
     pub silent: Option<Duration>,
-    /// Number of keys locked here.
+    /// Number of keys that the transaction has locked in this group.
     pub keys: u32,
 }
 
@@ -499,9 +501,11 @@ pub enum TransactionOperation {
     Transact(Box<Transact>),
     /// Prepares a part. The response is [`TransactionAnswer::Vote`].
     Prepare(Box<PrepareRequest>),
-    /// Sent to the home group. The response is [`TransactionAnswer::Decision`].
+    /// Asks the home group for its decision, and records an abort if there is none. The response is
+    /// [`TransactionAnswer::Decision`].
     Decide(Decide),
-    /// Sent to a participant. The response is [`TransactionAnswer::Resolved`], with one result per resolution.
+    /// Tells a participant to apply these decisions. The response is [`TransactionAnswer::Resolved`], with one result
+    /// per resolution.
     Resolve(Vec<Resolution>),
     /// Tells the home group that every participant has durably resolved these transactions. The response is
     /// [`TransactionAnswer::Done`].
@@ -509,7 +513,7 @@ pub enum TransactionOperation {
     /// Tells a participant's primary that a coordinator still works on these transactions. Not replicated. The response
     /// is [`TransactionAnswer::Done`].
     Heartbeat(Vec<TransactionId>),
-    /// Sent to the home group. The response is [`TransactionAnswer::State`].
+    /// Asks the home group for the state of a transaction. The response is [`TransactionAnswer::State`].
     LookUp(TransactionId),
     /// Reads keys, linearizably. The response is [`TransactionAnswer::Observations`].
     Read {

@@ -39,10 +39,10 @@ impl Selection {
 /// Position of a watch in a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// The last entry with reported changes. Some of its changes may not be reported yet.
+    /// The last entry that the watch has reached. `part` says whether all changes of that entry were reported.
     pub position: LogPosition,
-    /// Number of that entry's changes that were reported. `None` means all. An entry can hold many changes, and a watch
-    /// can stop between two of them.
+    /// How many changes of the entry at `position` were reported. `None` means all. An entry can hold many changes, and
+    /// a watch can stop between two of them.
     pub part: Option<u32>,
 }
 
@@ -92,9 +92,9 @@ pub struct Change {
 pub struct WatchPosition {
     /// Position in the log.
     pub cursor: Cursor,
-    /// Last key of the initial state that was reported. Empty means that no key was reported yet. `None` means that the
-    /// initial state is complete or was not requested. Changes to keys that sort after this key are not reported yet,
-    /// because the watch has not sent their initial state.
+    /// Last key that the watch has sent while loading the initial state. Empty if it has sent no key yet. `None` if
+    /// loading is complete or was not requested. The watch does not report changes to later keys until it has sent
+    /// their initial state.
     pub loading: Option<Bytes>,
 }
 

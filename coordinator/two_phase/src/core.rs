@@ -57,7 +57,7 @@ pub(crate) enum Of {
 pub(crate) enum PendingCall {
     /// Collects a participant's vote, or the decision of a one-group transaction.
     Vote(Key, usize),
-    /// Reads or creates the home group's record.
+    /// Asks the home group to look up its decision or to record an abort.
     Home(Key),
     /// Resolves transactions at a participant.
     Resolve(Participant, Vec<(Key, Verdict)>),
@@ -76,7 +76,7 @@ pub(crate) enum PendingCall {
 }
 
 impl PendingCall {
-    /// Returns the request that the call serves, or `None` if the call serves a transaction.
+    /// Returns the read or lookup request that the call belongs to, or `None` if the call belongs to a commit.
     fn request(&self) -> Option<RequestId> {
         match self {
             PendingCall::Read(request, _)
@@ -93,7 +93,7 @@ impl PendingCall {
 }
 
 impl TwoPhase {
-    /// Creates a coordinator without any state. A restarted coordinator begins like this, too.
+    /// Creates a coordinator with empty state. A restarted coordinator also starts empty.
     #[must_use]
     pub fn new(options: Options) -> Self {
         Self {
@@ -238,7 +238,8 @@ impl TwoPhase {
     }
 
     fn answered(&mut self, call: CallId, result: Result<Answered, RequestError>) {
-        // A decision, a timeout or a cancelled request can make a response obsolete.
+        // Ignore the response if the call is no longer pending, for example after a decision, a timeout or a
+        // cancellation.
         let Some(pending) = self.pending_calls.remove(&call) else {
             return;
         };
@@ -373,7 +374,8 @@ pub(crate) fn unfit() -> RequestError {
     }
 }
 
-/// Stores the reason for a retry. Timeouts and unknown outcomes do not replace a more specific reason.
+/// Stores `error` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` say little, so they do not replace
+/// a stored reason.
 pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) {
     let says_little = matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
     if last.is_none() || !says_little {
@@ -384,7 +386,8 @@ pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) 
 /// Returns whether repeating the call cannot succeed.
 pub(crate) fn is_final(error: &RequestError) -> bool {
     match error {
-        // Groups report aborts as votes or records, never as this error.
+        // This error is not expected here: groups report an abort as a vote or a decision. The caller therefore
+        // retries.
         RequestError::Aborted { .. } => false,
         RequestError::WrongGroup { .. } => true,
         error => error.action() == ErrorAction::FixRequest,

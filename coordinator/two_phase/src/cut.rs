@@ -12,8 +12,8 @@
 //!
 //! **Intents.** A group's snapshot contains values and intents. For each intent, the snapshot of the *home group* tells
 //! whether the intent's transaction was committed at the cut (see [`Verdicts::settle`]). The home group keeps a commit
-//! record as long as any participant may hold an intent of that transaction. The home group's snapshot therefore always
-//! gives the same answer.
+//! record as long as any participant may hold an intent of that transaction. Its snapshot therefore has the record for
+//! every committed intent in the cut.
 //!
 //! **Out of scope.** The caller sets the deadlines, and each pause has its own time limit. The groups store the
 //! snapshots.
@@ -52,7 +52,7 @@ pub enum NotCut {
 #[derive(Clone, Debug)]
 pub struct Cutting {
     id: CutId,
-    /// Where each group paused, once it has confirmed.
+    /// The log position and time at which each group paused. `None` until the group has confirmed its pause.
     paused: BTreeMap<Participant, Option<CutPoint>>,
     /// Groups that have not confirmed that they resumed. `None` until all groups are paused.
     resuming: Option<BTreeSet<Participant>>,
@@ -61,7 +61,7 @@ pub struct Cutting {
     pub(crate) bug: Option<crate::planted::Bug>,
 }
 
-/// The result of one answer.
+/// The next operations and the state of the attempt after a group has answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CutStepResult {
     /// Operations to send now. If the attempt has ended, their answers are not needed.
@@ -71,7 +71,8 @@ pub struct CutStepResult {
 }
 
 impl Cutting {
-    /// Starts an attempt. Returns it with the first operations to send. `pause` limits each group's pause.
+    /// Starts an attempt to make a cut. Returns the attempt and the first operations to send. `pause` is the maximum
+    /// time that each group stays paused.
     #[must_use]
     pub fn new(id: CutId, pause: Duration, groups: impl IntoIterator<Item = Participant>) -> (Self, Asks) {
         let cutting = Self {
@@ -167,7 +168,7 @@ pub enum Unsettled {
         /// Home group of the transaction.
         home: Participant,
     },
-    /// The home group has no record of the transaction, but may have deleted one.
+    /// The home group has no record of the transaction, which is so old that its commit record may have been deleted.
     #[error("group {} no longer has a record of the outcome of transaction {id}", home.group)]
     Expired {
         /// The transaction.
@@ -322,7 +323,8 @@ mod tests {
         }
     }
 
-    /// Checks that the planted bug accepts a lapsed pause, which the previous test must detect.
+    /// With the planted bug `TrustLapsedPauses`, a cut succeeds although a pause ended early. This shows that the
+    /// previous test would detect the bug.
     #[cfg(feature = "planted-bugs")]
     #[test]
     fn the_planted_bug_makes_a_cut_after_a_lapsed_pause() {
@@ -396,7 +398,8 @@ mod tests {
         assert_eq!(asked, [(1, 5, 1), (2, 9, 2), (2, 9, 1)]);
         let committed = |number: u64| CutVerdict::Committed(Fingerprint(number.into()));
         verdicts.learn(&[transaction(1)], &[committed(1)]);
-        // The last verdict is about another transaction with the same id.
+        // The verdict for transaction 4 has a different fingerprint, so it concerns another transaction with the same
+        // id.
         verdicts.learn(
             &[transaction(2), transaction(3), transaction(4)],
             &[committed(2), CutVerdict::NotCommitted, committed(99)],

@@ -1,7 +1,7 @@
 //! The second phase: calls to the home group.
 //!
-//! The coordinator asks the home group to commit, to record an abort, or to look up its record. The first record wins.
-//! It is the decision, even if another coordinator or a participant requested it.
+//! The coordinator asks the home group to commit, to record an abort, or to look up the decision. The first outcome
+//! that the home group records is the decision, even if another coordinator or a participant requested it.
 
 use crate::contract::{Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
@@ -106,7 +106,8 @@ impl TwoPhase {
                 let cause = transaction.map_or(AbortCause::OutOfTime, |known| known.not_prepared(part));
                 self.abort(key, cause, None);
             }
-            // `Promised` comes from another transaction with the same id and another home group.
+            // The home group reports `Promised` only for a different transaction that has the same id but another home
+            // group. Retry the lookup.
             (TransactionState::Promised { .. }, _) | (TransactionState::NotSeen, Why::Resolved) => {
                 self.call_home_again(key);
             }
@@ -196,7 +197,8 @@ impl TwoPhase {
     }
 }
 
-/// Returns the error that made this coordinator give up, or the recorded cause if there was none.
+/// Returns the client's outcome after a recorded abort: the error that made this coordinator abort, if any, otherwise
+/// the recorded cause.
 fn outcome_of_abort(transaction: &Transaction, cause: AbortCause, receipt: Receipt) -> Outcome {
     match &transaction.stage {
         Stage::Aborting { error: Some(error), .. } => Outcome::Rejected(error.clone()),

@@ -119,7 +119,7 @@ fn every_timer_is_waited_for(core: &TwoPhase) -> Result<(), String> {
     Ok(())
 }
 
-/// Everything in flight has a call or a timer that advances it.
+/// Checks that everything in flight has a pending call or timer, so that nothing can get stuck.
 fn nothing_waits_for_ever(core: &TwoPhase) -> Result<(), String> {
     for (key, t) in &core.transactions {
         let id = t.plan.id;

@@ -64,20 +64,21 @@ impl LookingUp {
     ///
     /// The answer with the highest weight wins, for these reasons:
     /// - A commit is definitive, because only the home group records one.
-    /// - A participant that has prepared names the home group. The home group's answer then takes precedence.
-    /// - An error outweighs an abort. The group that failed may be the home group, and any group records an abort on
-    ///   request.
-    /// - `Invalid` comes from a participant that names another home group. The home group is also asked, so `Invalid`
-    ///   has the lowest weight.
+    /// - A participant that has prepared the transaction reports which group is the home group. That home group's
+    ///   answer then takes precedence.
+    /// - An error outweighs an abort, because the failed group may be the home group. The abort proves nothing, because
+    ///   any group records an abort on request.
+    /// - `Invalid` means that the queried group is a participant but not the home group. It has the lowest weight,
+    ///   because the home group is queried too.
     fn conclusion(&self) -> Option<Found> {
         let weight = |found: &Found| match found {
             Ok((TransactionState::Decided(Decision::Committed { .. }), _)) => 7,
             Ok((TransactionState::Promised { .. }, _)) => 6,
             Err(RequestError::Invalid { .. }) => 0,
             Err(_) => 5,
-            // A cause that justifies a retry outweighs a failed condition. The group that evaluated the condition does
-            // not know whether the reads in other groups were still valid. The home group's record may show that they
-            // were not.
+            // A retryable abort cause outweighs a failed condition. The group that evaluated the condition does not
+            // know whether the reads in other groups were still valid. The home group's record may show that they were
+            // not.
             Ok((TransactionState::Decided(Decision::Aborted(cause)), _)) if cause.is_worth_a_retry() => 4,
             Ok((TransactionState::Decided(Decision::Aborted(_)), _)) => 3,
             Ok((TransactionState::NotSeen, _)) => 2,
@@ -100,8 +101,8 @@ impl LookingUp {
         place.and_then(|place| place.found.as_ref())
     }
 
-    /// Adds the home group that a participant named to `places`, and returns its index. Returns `None` if that group
-    /// was already queried.
+    /// If `found` is a participant's `Promised` answer, adds the reported home group to `places` and returns its index.
+    /// Returns `None` for other answers, or if that group is already in `places`.
     fn follow(&mut self, found: &Found) -> Option<usize> {
         let Ok((TransactionState::Promised { home }, _)) = found else {
             return None;
@@ -160,7 +161,8 @@ impl TwoPhase {
             Err(error) => Err(error),
         };
         match found {
-            // Only the home group records a commit.
+            // A commit is definitive, because only the home group records one. End the lookup without waiting for other
+            // groups.
             Ok((state @ TransactionState::Decided(Decision::Committed { .. }), receipt)) => {
                 self.end_look_up(request, Ok(Reply::State { state, receipt }));
             }
@@ -196,7 +198,7 @@ impl TwoPhase {
         }
     }
 
-    /// Ends a lookup at its deadline. If it requested an abort, the outcome is unknown.
+    /// Fails a lookup that has reached its deadline. If the lookup requested an abort, the error is `Unknown`.
     pub(crate) fn give_look_up_up(&mut self, request: RequestId) {
         let Some(looking) = self.look_ups.get(&request) else {
             return;

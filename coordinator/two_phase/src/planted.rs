@@ -40,7 +40,7 @@ bugs! {
     AnswerBeforeRecord,
     /// Asks the home group to commit while the vote of one other participant is missing.
     DecideWithoutAllVotes,
-    /// Treats a requested commit as failed when the time for votes runs out.
+    /// Reports an abort when vote collection times out, although the home group was already asked to commit.
     AbortAfterCommitAsked,
     /// Skips the second round of read-only transactions.
     SkipSecondRound,
@@ -50,9 +50,10 @@ bugs! {
     SilenceIsRejection,
     /// Lets the home group forget a transaction as soon as it is decided.
     ForgetUnresolved,
-    /// Treats a home group that no longer has a record as one that recorded an abort.
+    /// Reports an abort when the home group answers `Expired`, although it may have deleted a commit record.
     ExpiredIsAborted,
-    /// Mistakes the commit of another transaction with the same id for its own.
+    /// Ignores the fingerprint, and so takes the commit of another transaction with the same id as this transaction's
+    /// commit.
     IgnoreFingerprint,
     /// Treats undecided intents that block a validation as aborted.
     UndecidedIsAborted,
@@ -64,14 +65,14 @@ bugs! {
     TrustLapsedPauses,
 }
 
-/// The decision that `UndecidedIsAborted` assumes.
+/// The abort verdict that the planted bug `UndecidedIsAborted` uses for undecided transactions.
 pub(crate) const ABANDONED: Verdict = Verdict::Abort {
     of: None,
     cause: AbortCause::Abandoned,
 };
 
 impl Transaction {
-    /// Counts the last missing vote of a participant other than the home group as a yes.
+    /// Planted bug: if only one vote is missing besides the home group's, counts that vote as a yes.
     pub(crate) fn take_the_last_for_granted(&mut self) {
         let home = self.home_part();
         let missing = self.votes.iter_mut().enumerate();
@@ -83,7 +84,8 @@ impl Transaction {
 }
 
 impl TwoPhase {
-    /// Reports the outcome before the home group has recorded it: an abort if `abort` is set, otherwise a commit.
+    /// Planted bug: reports the outcome before the home group has recorded it. The outcome is an abort if `abort` is
+    /// set, otherwise a commit.
     pub(crate) fn answer_unrecorded(&mut self, key: Key, abort: Option<AbortCause>) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
@@ -95,7 +97,7 @@ impl TwoPhase {
         self.answer(key);
     }
 
-    /// Tells all participants to release their locks before the home group has recorded the abort.
+    /// Planted bug: tells all participants to release their locks before the home group has recorded the abort.
     pub(crate) fn resolve_unrecorded(&mut self, key: Key, cause: AbortCause) {
         if let Some(transaction) = self.transactions.get(&key) {
             let of = Some(transaction.fingerprint());
@@ -104,7 +106,7 @@ impl TwoPhase {
         }
     }
 
-    /// Reports an abort although the home group was asked to commit.
+    /// Planted bug: reports an abort although the home group was asked to commit.
     pub(crate) fn take_commit_for_failed(&mut self, key: Key) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;

@@ -40,8 +40,8 @@ pub(crate) enum Wanted {
     Values { consistent: bool },
     /// Whether the client's earlier reads form one consistent snapshot.
     Validity,
-    /// Whether to report a failed condition as the outcome. This requires that the transaction's reads were valid when
-    /// the condition failed.
+    /// Whether the transaction's reads were still valid when a condition failed. Only then is the failed condition
+    /// reported as the outcome.
     FailedCondition(Box<FailedCondition>),
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct ReadPart {
     pub(crate) wait: Wait,
     /// Calls in flight to look up and resolve intents on these keys.
     pub(crate) clearing: BTreeSet<CallId>,
-    /// Whether the transaction of an intent is undecided.
+    /// Whether an intent on these keys belongs to a transaction whose decision is not known yet.
     undecided: bool,
 }
 
@@ -334,7 +334,8 @@ impl TwoPhase {
         };
         let own = self.reads.get(&request).map(|read| read.id);
         if intents.iter().any(|intent| Some(intent.id) == own) {
-            // The intent belongs to this transaction itself. Its locks protect everything that it read in the group.
+            // An intent belongs to the validating transaction itself. That transaction has locked every key that it
+            // read in this group, so these reads are valid.
             if let Some(asked) = self.read_part(request, part) {
                 asked.done = true;
             }
@@ -460,8 +461,8 @@ impl TwoPhase {
     }
 }
 
-/// Returns the result of a transaction with a failed condition. The transaction is certainly aborted. The client can
-/// therefore safely retry it if the reads could not be validated.
+/// Returns the client's result after a condition failed and the reads were checked. If the reads could not be
+/// validated, the result is an abort error. A retry is then safe, because the transaction is certainly aborted.
 fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,
@@ -488,7 +489,8 @@ fn end_of_failed_condition(
     (Ended::Aborted(cause), Err(RequestError::Aborted { id, cause }))
 }
 
-/// Returns the verdict for an intent's group, or `None` if the home group has not decided.
+/// Converts the home group's answer to the verdict that resolves an intent. Returns `None` if the transaction is
+/// undecided.
 fn verdict_of(state: TransactionState) -> Option<Verdict> {
     let abort = |cause| Verdict::Abort { of: None, cause };
     match state {

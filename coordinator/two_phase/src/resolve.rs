@@ -27,7 +27,7 @@ pub(crate) struct ResolveQueue {
     pub(crate) resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
     pub(crate) resolve_after: Option<Mono>,
-    /// Transactions that the group may forget, each with its retry deadline.
+    /// Transactions to send to this home group in a `Forget`, each with the deadline for retrying that call.
     pub(crate) forgets: BTreeMap<TransactionId, Mono>,
     pub(crate) forgetting: Option<CallId>,
 }
@@ -137,7 +137,8 @@ impl TwoPhase {
         if transaction.verdict != Some(verdict) || !transaction.unresolved.remove(&by) {
             return;
         }
-        // This receipt is newer than the prepare, so it also proves this part of the commit to the client.
+        // The receipt of the `Resolve` is newer than the prepare. If the prepare's receipt is missing, this one proves
+        // the participant's writes to the client.
         transaction.receipts.entry(by).or_insert_with(|| receipt.clone());
         self.answer(key);
         self.end_if_done(key);
@@ -190,7 +191,8 @@ impl TwoPhase {
         }
     }
 
-    /// Abandons a transaction after [`Options::linger`](crate::Options::linger). Its groups finish it.
+    /// Stops tracking a transaction after [`Options::linger`](crate::Options::linger). The groups finish the
+    /// transaction themselves.
     pub(crate) fn leave(&mut self, key: Key) {
         let Some(transaction) = self.transactions.get(&key) else {
             return;

@@ -16,7 +16,7 @@ pub(crate) enum Timer {
     Vote(Key, usize),
     /// Repeats the call to the home group.
     Home(Key),
-    /// Abandons a transaction. Its groups finish it.
+    /// Stops tracking a transaction. The groups finish the transaction themselves.
     Leave(Key),
     /// Sends decisions to a group again.
     Resolve(Participant),

@@ -16,7 +16,7 @@ pub(crate) type Key = (TransactionId, Fingerprint);
 /// A transaction in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Transaction {
-    /// The plan. Its parts are emptied once no more votes are requested.
+    /// The plan. The coordinator frees its reads, conditions and writes when vote collection ends.
     pub(crate) plan: Plan,
     one_group: bool,
     pub(crate) began: Mono,
@@ -31,7 +31,7 @@ pub(crate) struct Transaction {
     pub(crate) since: Mono,
     /// The call in flight to the home group, or the time of its next retry.
     pub(crate) home: Wait,
-    /// Why this attempt can no longer commit, if that is known.
+    /// Proof that this attempt can no longer commit, if there is any.
     pub(crate) evidence: Option<Evidence>,
     /// The response to the clients, once it is known.
     pub(crate) outcome: Option<Outcome>,
@@ -45,7 +45,8 @@ pub(crate) struct Transaction {
     pub(crate) forget: bool,
     /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) leave: Option<Mono>,
-    /// Whether `Observation::Ended` was already emitted, or is left to the validation of the reads.
+    /// Set once `Observation::Ended` was emitted. Also set if a read validation has taken over the callers and will
+    /// emit it instead.
     pub(crate) ended: bool,
 }
 
@@ -72,7 +73,8 @@ pub(crate) enum Stage {
     /// Asks the home group to record an abort.
     Aborting {
         cause: AbortCause,
-        /// The response to the client after the abort is recorded. If `None`, the client receives the recorded cause.
+        /// The error to return to the client after the abort is recorded. If `None`, the client receives the recorded
+        /// abort cause.
         error: Option<RequestError>,
     },
     /// Decided. The participants are being notified.
@@ -82,7 +84,7 @@ pub(crate) enum Stage {
 /// The vote that made the coordinator look up the home group's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// A participant has resolved a commit.
+    /// A participant reported that the transaction is committed and that it has already applied the writes.
     Resolved,
     /// A participant considers the transaction too old (30 s). The value is the index of that participant's part.
     Expired(usize),
@@ -96,8 +98,8 @@ pub(crate) enum Evidence {
     /// The home group has recorded an abort.
     Recorded,
     /// The home group has no record and will never create one, because the transaction is too old (30 s). Participants
-    /// can release their locks. The client does not receive "aborted", because the home group may have forgotten a
-    /// commit that was resolved everywhere.
+    /// can release their locks. The client is not told "aborted": the transaction may have committed, and the home
+    /// group may have deleted the record since.
     PastMaxAge,
     /// The home group has recorded the commit of another transaction with this id.
     OtherCommitted,
@@ -106,7 +108,7 @@ pub(crate) enum Evidence {
 /// The response to the clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Committed. The response also needs a receipt of every part.
+    /// Committed. The coordinator responds only once it has a receipt from every participant.
     Committed(Vec<CommittedPart>),
     /// Aborted, with the receipt that proves it.
     Aborted { cause: AbortCause, receipt: Receipt },
@@ -231,7 +233,8 @@ impl Transaction {
             .collect()
     }
 
-    /// Returns the reads outside the group of a failed condition. That group has validated only its own reads.
+    /// If `cause` is a failed condition, returns the transaction's reads in all other groups. These still need
+    /// validation, because the group that evaluated the condition checked only its own reads.
     pub(crate) fn reads_beside(&self, cause: AbortCause) -> Vec<(Participant, Vec<ReadCheck>)> {
         let AbortCause::ConditionFailed { group, .. } = cause else {
             return Vec::new();
@@ -286,7 +289,7 @@ impl Transaction {
         }
     }
 
-    /// Returns the response to the client once it is complete.
+    /// Returns the response for the client, or `None` while the outcome or a receipt is missing.
     pub(crate) fn answer(&self) -> Option<Result<Reply, RequestError>> {
         match self.outcome.as_ref()? {
             Outcome::Committed(parts) => {

@@ -157,7 +157,8 @@ impl TwoPhase {
         }
     }
 
-    /// Handles a durable vote against the transaction. No coordinator can ever collect all votes.
+    /// Handles a participant's durable no vote. The transaction is certainly aborted, because no coordinator can
+    /// collect a yes from every participant.
     fn marked(&mut self, key: Key, part: usize, cause: AbortCause, receipt: Receipt) {
         let reads = self.transactions.get(&key).map(|known| known.reads_beside(cause));
         let reads = reads
@@ -167,8 +168,8 @@ impl TwoPhase {
         let cause = match cause {
             AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
                 self.validate_reads(key, cause, &receipt, &reads);
-                // A later lookup may return the home group's record. That record must not give a failed condition as
-                // the abort cause before the reads are validated.
+                // Record `NotPrepared` as the abort cause. A later lookup may return this cause, and it must not report
+                // a failed condition while the reads are unvalidated.
                 AbortCause::NotPrepared { group }
             }
             cause => cause,
@@ -333,8 +334,8 @@ impl TwoPhase {
             return;
         };
         match transaction.stage {
-            // The single call to the group may still commit the transaction. No locks are held, and no participant
-            // needs to be notified.
+            // The `Transact` call in flight may still commit this one-group transaction. It holds no locks and has no
+            // participants to notify, so the coordinator just drops it.
             Stage::Preparing if transaction.is_of_one_group() => {
                 self.remove(key);
             }

@@ -22,7 +22,7 @@ fn every_planted_bug_changes_the_output_of_a_script() {
     use fulcrum_two_phase::planted::Bug;
     let stories = stories();
     let mut survivors = Vec::new();
-    // These scripts do not run the core that makes cuts. A unit test covers the planted bug of that core.
+    // Skip `TrustLapsedPauses`, because the scripts make no backup cuts. A unit test covers that bug.
     for bug in Bug::ALL.iter().filter(|bug| **bug != Bug::TrustLapsedPauses) {
         let changed = stories.changed_by(|| Script::with_bug(*bug));
         println!("{bug:?}: {}", changed.join(" "));

@@ -22,7 +22,8 @@ fn seeds() -> u64 {
     wanted.unwrap_or(2_000)
 }
 
-/// Runs one seed. Returns the violations that it found. A panic in the core's own checks counts as one.
+/// Runs the simulation of one seed and returns the violations found. A failed assertion in the core counts as a
+/// violation.
 fn broken_by(make: impl FnOnce() -> Simulation + std::panic::UnwindSafe) -> (Vec<String>, Figures) {
     let ran = std::panic::catch_unwind(|| {
         let mut simulation = make();
@@ -116,7 +117,7 @@ fn random_seeds_find_the_planted_bugs() {
             None => survivors.push(*bug),
         }
     }
-    // Missing heartbeats cause no wrong outcome. They only abort transactions that might have committed.
+    // Only `NoHeartbeats` may go undetected. Missing heartbeats cause unnecessary aborts, but never a wrong outcome.
     assert_eq!(
         survivors,
         [Bug::NoHeartbeats],

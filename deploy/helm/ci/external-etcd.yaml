@@ -1,4 +1,4 @@
-# An existing etcd with encryption, a user and client certificates. Also settings in TOML, and traces.
+# An existing etcd with encryption, a user and client certificates. Also sets TOML settings and enables traces.
 etcd: {enabled: false}
 externalEtcd:
   endpoints: ["https://etcd-a.db:2379", "https://etcd-b.db:2379", "https://etcd-c.db:2379"]

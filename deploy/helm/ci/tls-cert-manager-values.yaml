@@ -1,4 +1,5 @@
-# Certificates from cert-manager, smart clients, a public name for routers, and Prometheus over HTTPS.
+# Certificates from cert-manager, clients that use shard-nodes directly, a public name for routers, and Prometheus over
+# HTTPS.
 tls:
   enabled: true
   certManager:

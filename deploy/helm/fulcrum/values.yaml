@@ -35,7 +35,7 @@ log:
 traces:
   # -- OTLP endpoint (gRPC) for traces, for example `http://collector:4317`. Empty: no traces
   endpoint: ""
-  # -- Fraction of requests to trace, from 0 to 1, if the client has not decided
+  # -- Fraction of requests to trace, from 0 to 1, if the client has made no sampling decision
   ratio: 0.01
 
 tls:
@@ -55,7 +55,7 @@ tls:
       group: cert-manager.io
     # -- Validity of a certificate, in hours
     duration: 2160h
-    # -- Renews a certificate this long before it expires. Use more than 14 days, because an alert fires then
+    # -- Renews a certificate this long before it expires. Use more than 14 days, because an alert fires 14 days before expiry
     renewBefore: 720h
     # -- Additional names by which clients connect to routers and coordinators, for example that of a load balancer
     dnsNames: []
@@ -71,9 +71,9 @@ auth:
   enabled: false
   # -- Secret with `internal-secret`, and with `root-token-hash` if `auth.rootToken` is set
   existingSecret: ""
-  # -- Requires clients to send tokens. In a running release, set this one upgrade after `auth.enabled`
+  # -- Requires clients to send tokens. In a running release, set `auth.enabled` first, and set this value in a later upgrade
   required: true
-  # -- Accepts the root token, which creates the first tokens. Disable it afterwards
+  # -- Accepts the root token, which creates the first tokens. Disable the root token once they exist
   rootToken: true
 
 audit:
@@ -83,7 +83,7 @@ audit:
   required: true
 
 serviceAccount:
-  # -- Creates a service account without rights. No pod receives its token
+  # -- Creates a service account without permissions. No pod receives its token
   create: true
   # -- Name of the service account. Empty: the name of the release
   name: ""
@@ -95,9 +95,9 @@ shardNode:
   replicas: 3
   # -- Failure zone of a node: `nodeName` (its machine), `podLabel` (see `shardNode.zoneLabel`) or `none`
   zoneFrom: nodeName
-  # -- Pod label with the zone, for `podLabel`. Since Kubernetes 1.35, pods receive the default label from their machine
+  # -- Pod label with the zone, for `podLabel`. Since Kubernetes 1.35, pods inherit the default label from their machine
   zoneLabel: topology.kubernetes.io/zone
-  # -- Maximum time in seconds for a stopping node to transfer its primaries. The grace period depends on it
+  # -- Maximum time in seconds for a stopping node to transfer its primaries. The pod's termination grace period is 30 s longer
   handOverSeconds: 3
   # -- How long a pod must be ready before a rolling upgrade continues, in seconds
   minReadySeconds: 5
@@ -114,11 +114,11 @@ shardNode:
     whenScaled: Retain
     # -- What happens to the volumes when the StatefulSet is deleted: `Retain` or `Delete` (since Kubernetes 1.27)
     whenDeleted: Retain
-  # -- Resource requests and limits. Set the same memory for both, and no CPU limit
+  # -- Resource requests and limits. Set the memory request equal to the memory limit, and set no CPU limit
   resources:
     requests: {cpu: "1", memory: 2Gi}
     limits: {memory: 2Gi}
-  # -- Distribution of pods over zones and machines: `soft` (preferred) or `hard` (required; other pods stay pending)
+  # -- Distribution of pods over zones and machines: `soft` (preferred) or `hard` (required; pods that cannot be placed stay pending)
   spread: soft
   podDisruptionBudget:
     # -- Maximum number of pods that can be evicted at once. With more than 1, groups can lose their majority
@@ -178,7 +178,7 @@ router:
   extraEnv: []
 
 coordinator:
-  # -- Runs separate coordinators. Every router also contains one
+  # -- Runs separate coordinators. Every router also contains a coordinator
   enabled: true
   # -- Number of coordinators
   replicas: 2

@@ -177,7 +177,7 @@ tests:
             exp_annotations: &born
               summary: a failover of born lost writes that were acknowledged, or may have been
               runbook_url: docs/runbooks/acknowledged-writes-lost.md
-          # This loss happened before the first scrape. It fires once, too.
+          # This loss happened before the first scrape. The alert also fires once for it.
           - exp_labels: { severity: page, cluster: c, instance: n1, keyspace: grown }
             exp_annotations: &grown
               summary: a failover of grown lost writes that were acknowledged, or may have been

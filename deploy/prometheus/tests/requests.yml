@@ -10,7 +10,7 @@ tests:
     input_series:
       - series: fulcrum_shard_node_metadata_calls_total{cluster="lost",instance="n1",operation="compare_and_swap",outcome="unknown"}
         values: "0x4 0+1x30"
-      # No configuration changes, so the node only renews its lease.
+      # In this cluster, no group changes its configuration, so the node only renews its lease.
       - series: fulcrum_shard_node_metadata_calls_total{cluster="quiet",instance="n1",operation="renew_lease",outcome="unknown"}
         values: "0x4 0+4x30"
       - series: fulcrum_shard_node_metadata_calls_total{cluster="well",instance="n1",operation="compare_and_swap",outcome="answered"}

@@ -1,4 +1,5 @@
-# Alerts about certificates, rejected connections and rejected calls. The clock of the tests starts at 0, so expiry times do, too.
+# Alerts about certificates, rejected connections and rejected calls. The clock of the tests starts at 0, so expiry
+# times are counted from 0.
 rule_files:
   - ../rules/recording.yml
   - ../rules/alerts.yml

@@ -7,7 +7,7 @@
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: FULCRUM__TLS__CA, value: /etc/fulcrum/tls/ca.crt}
-# Processes identify each other by their role, because the addresses of pods change.
+# Processes identify each other by the role in their certificates, because the addresses of pods change.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: FULCRUM__TLS__SERVER_NAME, value: fulcrum-service}

@@ -1,4 +1,5 @@
-# Removes --insecure-listen, because all ports are encrypted. The test fails the build if another flag has this index.
+# Removes --insecure-listen, because all ports are encrypted. The `test` operation fails the build if another flag is at
+# this index.
 - {op: test, path: /spec/template/spec/containers/0/args/4, value: --insecure-listen}
 - {op: remove, path: /spec/template/spec/containers/0/args/4}
 - op: add

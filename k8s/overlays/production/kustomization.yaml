@@ -1,6 +1,6 @@
-# Three zones, and more machines than pods. Pods must run on different machines, and routers are scaled by CPU. Zones come from
-# a label of the pods, which Kubernetes sets since 1.35. Set it yourself in older versions. The chart renders the same objects
-# with deploy/helm/ci/production.yaml.
+# Three zones, and more machines than pods. Pods must run on different machines, and routers are scaled by CPU. Zones
+# come from a pod label, which Kubernetes sets since 1.35. In older versions, set the label yourself. The chart renders
+# the same objects with deploy/helm/ci/production.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: fulcrum

@@ -19,7 +19,7 @@ struct FakeGroupClient {
     asked: Mutex<Vec<(GroupId, CutOperation)>>,
     slow: AtomicBool,
     refuses: Mutex<Option<RequestError>>,
-    /// Groups without a primary.
+    /// Groups that the fake treats as having no primary.
     silent: Mutex<Vec<GroupId>>,
 }
 
@@ -204,8 +204,8 @@ async fn a_keyspace_that_is_being_dropped_does_not_prevent_backups() {
     );
 }
 
-/// If the backup ignored the home group without a primary, it could contain the transaction in one saved group but not
-/// in another.
+/// The backup must fail if an unresolved transaction's home group has no primary. Otherwise it could contain the
+/// transaction's writes in one group but not in another.
 #[tokio::test]
 async fn an_unresolved_transaction_of_a_group_without_a_primary_prevents_the_backup() {
     let (service, groups) = service(None).await;

@@ -24,7 +24,7 @@ struct CoalesceKey {
     until: Instant,
 }
 
-/// Gets with the same properties.
+/// Buffered gets with the same `CoalesceKey`, to be sent as one request.
 struct Gets {
     keyspace: Arc<Keyspace>,
     keys: Vec<Bytes>,
@@ -100,7 +100,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
     keys.into_iter().map(alone).collect()
 }
 
-/// The gets of one message that have not been sent yet, by shared properties.
+/// The unsent gets of one pipeline message, grouped by `CoalesceKey`.
 #[derive(Default)]
 pub(super) struct GetCoalescer {
     open: HashMap<CoalesceKey, Gets, RandomState>,

@@ -1,9 +1,9 @@
 //! Coalesces operations of one pipeline message that go to the same group. Gets are coalesced with gets, and writes
 //! with writes.
 //!
-//! **Guarantee.** Each operation gets the response that it would have got alone. The shard-node evaluates coalesced
-//! gets once, at a single position that would have been valid for each of them. Coalesced writes are one log entry.
-//! Each write still has its own key, lock check, condition and stored outcome for retries.
+//! **Guarantee.** Each operation gets the same response as if it had been sent alone. The shard-node evaluates
+//! coalesced gets once, at a log position that is valid for each of them. Coalesced writes are one log entry. Each
+//! write still has its own key, lock check, condition and stored outcome for retries.
 //!
 //! **Errors.** If an error may concern only one operation, the router splits the request and sends the operations
 //! individually. Examples are a key that moved to another group, values that are too large together, a lock, and a
@@ -36,14 +36,14 @@ const MOST: usize = 64;
 /// A coalesced request, or a single operation that could not be coalesced.
 pub(crate) struct CoalescedRequest {
     pub(crate) request: RoutedRequest,
-    /// The type of its responses.
+    /// The response type of the operations: get or write.
     pub(crate) kind: PassthroughKind,
     /// The ids of the operations, in the order of their keys.
     pub(crate) ids: Vec<u64>,
     /// Total size of keys and values.
     pub(crate) bytes: usize,
-    /// Idempotency keys that the router issued for writes that had no key. The keys count as in flight until these
-    /// guards are dropped.
+    /// Guards for the idempotency keys that the router issued to writes without one. Each key counts as in flight until
+    /// its guard is dropped.
     pub(crate) key_guards: Vec<IdempotencyKeyGuard>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Coalescer {
 }
 
 impl Coalescer {
-    /// Adds a get. Returns a coalesced request when it is full.
+    /// Buffers a get. Returns a coalesced request once the buffer for this get is full.
     pub(crate) fn take_get(&mut self, get: SingleGet<'_>) -> Option<CoalescedRequest> {
         self.gets.take(get)
     }

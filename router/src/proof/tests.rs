@@ -111,7 +111,8 @@ fn op(key: &'static str) -> WriteOp {
     WriteOp::new(key, Mutation::Delete)
 }
 
-/// Returns the violation of a receipt. Asserts that decoded and encoded responses give the same result.
+/// Returns how the receipt violates the request, or `None` if it is valid. Asserts that the check gives the same result
+/// for decoded and encoded responses.
 fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> {
     let answer = Answer::Values(Vec::new());
     let decoded = Reply::Answered(Box::new(Answered {
@@ -541,7 +542,8 @@ async fn a_response_with_an_invalid_receipt_is_withheld() {
     assert!(counts(&counted, ViolationReason::Session, 1), "{counted}");
     assert!(counted.contains("outcome=\"retry\"") && counted.contains("cause=\"receipt_violated\""));
 
-    // Without this check, a write would count as acknowledged although a single disk failure can lose it.
+    // The router must reject a receipt that lists only one acknowledging replica. Otherwise a single disk failure could
+    // lose an acknowledged write.
     let alone = |group| Receipt {
         acknowledged_by: vec![NODE],
         ..honest(group)

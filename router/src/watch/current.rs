@@ -1,4 +1,5 @@
-//! The initial state of a watch: the current values, page by page, together with the changes that happen meanwhile.
+//! Loads the initial state of a watch. Sends the current values page by page, together with the changes that happen
+//! during the load.
 //!
 //! **Guarantee.** The client receives each key's value as of one log entry, and then exactly the changes of later
 //! entries.
@@ -43,7 +44,8 @@ impl CurrentPage {
 }
 
 impl GroupWatcher {
-    /// Sends the page after the key `sent_through`, and the changes that happened meanwhile.
+    /// Sends the next page of current values, which starts after the key `sent_through`. Also sends the changes that
+    /// happened while the page was loading.
     pub(super) async fn load_page(&mut self, sent_through: &Bytes) -> Result<(), RequestError> {
         let page = self.page(sent_through).await?;
         let mut since = Vec::new();
@@ -68,8 +70,8 @@ impl GroupWatcher {
         Ok(())
     }
 
-    /// Sends the changes of keys up to `sent_through`. Returns the changes of the page's keys that are newer than the
-    /// page.
+    /// Sends the changes to keys that the client already has (up to `sent_through`). Returns the changes to keys in
+    /// `page` that were applied after `page` was read.
     async fn send_changes_of_sent_keys(
         &self,
         sent_through: &Bytes,

@@ -42,7 +42,7 @@ pub(super) struct GroupWatcher {
     pub(super) responses: ResponseSender,
 }
 
-/// Changes after the cursor, and the new cursor.
+/// The result of one poll of a group's log: the changes after the old cursor, and the new cursor.
 pub(super) struct WatchPage {
     pub(super) changes: Vec<Change>,
     pub(super) reached: Cursor,

@@ -76,7 +76,7 @@ impl WatchLimiter {
     }
 }
 
-/// Counts groups in the metric of watched groups until this guard is dropped.
+/// Adds a watch's groups to the `watched_groups` gauge for as long as this guard lives.
 struct WatchedGroupsGuard {
     metrics: Arc<Metrics>,
     groups: i64,
@@ -169,8 +169,8 @@ fn positions_of(mut token: WatchToken, groups: &[GroupId]) -> Result<BTreeMap<Gr
     known.collect()
 }
 
-/// Returns the current position of each group. Except in `async` keyspaces, it is at or after every write that was
-/// acknowledged before this call.
+/// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write that
+/// was acknowledged before this call.
 async fn positions_now(
     service: &KvService,
     keyspace: &Arc<Keyspace>,

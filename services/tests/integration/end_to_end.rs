@@ -142,7 +142,8 @@ async fn does_not_need_etcd_to_serve(world: &mut World) {
         assert_eq!(probe(probed, "/healthz").0, 200);
     }
 
-    // A failover must wait for etcd, and then continue without an operator.
+    // Kill the primary while etcd is down. The failover must wait until etcd is back, and then complete without an
+    // operator.
     let victim = world.primary().unwrap();
     world.nodes[victim - 1].kill();
     let put = world.fulcrum(&["--deadline", "2s", "put", "users", "bob", "lost?"]);

@@ -1,6 +1,5 @@
-//! Access control at the encrypted port of a shard-node.
-//! The node runs in its own process, and the tests open connections by hand. The node logs and counts each rejection,
-//! but does not tell the caller its reason.
+//! Tests access control at the TLS port of a shard-node. The node runs in its own process, and the tests open raw TLS
+//! connections to it. The node logs and counts each rejection, but does not tell the caller the reason.
 
 use crate::support::handshake::{PREFACE, handshake, is_closed_by_server, old_handshake};
 use crate::support::{Service, TIMEOUT, now, probe, tls_flags, until};
@@ -288,7 +287,8 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
 
 /// Checks that an accepted client reaches only the client API.
 async fn reaches_only_the_client_api(world: &World, node: &Node) {
-    // The client's own `service_name` gives the client no rights at the node.
+    // The client sets its own `service_name` to the name in its certificate. This must not give it any rights at the
+    // node.
     let client = world.authority.sign(INTRUDER, &[INTRUDER], Holds::Now);
     let config = TlsConfig {
         cert: Some(client.certificate),

@@ -1,5 +1,5 @@
-//! Readiness of routers and coordinators. Readiness tells a rolling restart that the next process may be stopped. It
-//! depends only on the process itself.
+//! Tests the readiness of routers and coordinators. A rolling restart waits until a process is ready before it stops
+//! the next one. Readiness depends only on the process itself, not on etcd or the shard-nodes.
 
 use crate::support::{Service, World, probe, until};
 use bytes::Bytes;

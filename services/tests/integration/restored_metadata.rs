@@ -66,8 +66,8 @@ async fn go_on_after_a_snapshot(world: &mut World) -> PathBuf {
     create(world, "late");
     world.ok(&["keyspace", "drop", "dropped", "--yes"]);
     fail_over(world, "2").await;
-    // Wait until the nodes have updated their local copy of the metadata and the witness that detects a rollback. This
-    // takes up to 200 ms after a change.
+    // Wait until the nodes have updated their local copy of the metadata and the record that they use to detect a
+    // rollback. This takes up to 200 ms after a change.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     snapshot
 }
@@ -94,7 +94,7 @@ async fn repair(world: &mut World) {
     assert_eq!(keyspaces(world), ["late", "old"]);
     create(world, "new");
     assert_eq!((get(world, "old"), get(world, "late")), ("2".into(), "2".into()));
-    // Groups can change their configurations again.
+    // After the repair, groups must be able to change their configurations again, so a failover must succeed.
     all_in_sync(world).await;
     fail_over(world, "3").await;
     assert_eq!((get(world, "old"), get(world, "late")), ("3".into(), "3".into()));

@@ -82,7 +82,7 @@ fn a_data_directory_on_a_read_only_disk_is_reported_by_name() {
         command.extend(node_in(data_dir));
         read_only(&command).unwrap()
     };
-    // An existing empty directory, and a missing one.
+    // Try two data directories on the read-only mount: one that exists and is empty, and one that does not exist.
     for place in [folder.path().to_owned(), folder.path().join("data")] {
         is_refused(&start(&place), &[&place.display().to_string(), "Read-only"]);
     }

@@ -90,7 +90,8 @@ async fn a_traced_request_creates_one_trace_and_others_create_none() {
     traces.push(a_scan(&world, &client, &collector).await);
     traces.push(a_long_scan(&client, &collector).await);
     traces.push(a_command(&world, &collector, &endpoint).await);
-    // The sampling ratio is 0, so only requested traces exist. All of them have arrived by now.
+    // The sampling ratio is 0, so the collector must have exactly the traces that this test requested. All of them have
+    // arrived by now.
     let wanted = traces.iter().map(|id| id.to_be_bytes().to_vec()).collect();
     assert_eq!(collector.traces(), wanted);
 }
@@ -98,7 +99,8 @@ async fn a_traced_request_creates_one_trace_and_others_create_none() {
 /// The span of a read that had to wait.
 const WAIT: &str = "fulcrum-shard-node wait";
 
-/// Waits until a trace has exactly these numbers of spans. Returns all its spans.
+/// Waits until trace `id` has exactly the expected spans. `names` lists each as service, span name and count. Returns
+/// all spans of the trace.
 async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) -> Vec<Seen> {
     let wanted: BTreeMap<String, usize> = names
         .iter()
@@ -109,7 +111,7 @@ async fn seen(collector: &Collector, id: u128, names: &[(&str, &str, usize)]) ->
         for seen in collector.trace(id) {
             *counts.entry(seen.named()).or_insert(0) += 1;
         }
-        // Ignore `wait` spans, because it depends on timing whether a read has to wait.
+        // Ignore `wait` spans. A read has one only if it had to wait, which depends on timing.
         counts.remove(WAIT);
         counts
     };
@@ -165,7 +167,8 @@ fn appends<'a>(spans: &'a [Seen], write: &Seen) -> Vec<&'a Seen> {
     appends.filter(|span| span.is_child_of(replicate)).collect()
 }
 
-/// Checks the spans of a write: from the span of its caller to two backups on other nodes.
+/// Checks the span tree of a write. `write` must be a child of `asked_by`, and its `replicate` span must have `append`
+/// spans from two backups on other nodes.
 fn written(spans: &[Seen], asked_by: &Seen, write: &Seen) {
     chain(&[asked_by, write]);
     let replicate = replicate(spans, write).unwrap();
@@ -260,8 +263,8 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     assert!(done.unwrap().outcome.is_ok());
     until("two backups have traced every step", || {
         let spans = collector.trace(id);
-        // The trace may also contain the replication of the home group's `Forget` command. Therefore only the spans of
-        // these steps count.
+        // The trace may also contain the replication of the home group's `Forget` command. Therefore look only at the
+        // `prepare`, `commit` and `resolve` steps.
         let on_backups = |step| {
             let steps = all(&spans, NODE, step);
             steps.iter().any(|write| appends(&spans, write).len() == 2)
@@ -273,7 +276,8 @@ async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let call = "fulcrum.v1.Transactions/Commit";
     let commits = all(&spans, ROUTER, "commit");
     let served = one(&spans, ROUTER, call);
-    // The coordinator's own span. Its child for the call to the home group has the same name.
+    // The router has two spans named `commit`: the coordinator's own span, and its child for the call to the home
+    // group. Find the coordinator's span.
     let commit = commits.iter().find(|span| span.is_child_of(served)).unwrap();
     chain(&[one(&spans, "test", "test"), one(&spans, "test", call), served, commit]);
     assert_eq!(commit.attribute("fulcrum.participants").as_deref(), Some("2"));
@@ -380,7 +384,8 @@ async fn a_watch(client: &Client, collector: &Collector) -> [u128; 2] {
     orders.put("watched", "v").await.unwrap();
     let is_change = |event: &Option<Result<WatchEvent, Error>>| matches!(event, Some(Ok(WatchEvent::Change { .. })));
     while !is_change(&events.next().await) {}
-    // Processes export their spans in order. Any other span of the watch would have arrived before those of this read.
+    // Trace a later read, to be sure that the watch added no more spans. Processes export spans in order, so any
+    // further span of the watch would arrive before the read's spans.
     let later = a_read(client, collector).await;
     assert_eq!(collector.trace(id).len(), spans.len());
     [id, later]
@@ -461,7 +466,8 @@ async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// Only the first pages of a long scan get spans. Later pages are only counted.
+/// A long scan must create spans only for its first 8 pages. Later pages only increase the page count in the scan's
+/// span.
 async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
     const FOLLOWED: usize = 8;
     let stock = client.keyspace("stock").within(TIMEOUT);

@@ -113,7 +113,7 @@ fn could_serve(mode: Mode, faults: &[Fault], min_in_sync: usize) -> bool {
 fn healthy(mode: Mode, primary: NodeId) -> World {
     let mut world = World::new(Options::new(GroupId(1), NodeId(1), mode), 3);
     NODES.into_iter().for_each(|id| world.restart(id));
-    // Voting groups add one voter at a time.
+    // Wait until the group has formed. `raft` and `paxos` groups take longer, because they add one voter at a time.
     world.pass(if mode.is_voting() { 2_000 } else { 600 });
     let leads = |world: &World, id: NodeId| world.nodes[&id].status(world.time).is_some_and(|s| s.ready);
     if let Some(first) = NODES.into_iter().find(|id| leads(&world, *id) && *id != primary) {

@@ -36,8 +36,8 @@ fn time_to_write(world: &mut World, most: u64) -> Option<u64> {
     None
 }
 
-/// Returns how long the group accepted no writes while only the hub reached all other survivors. None if the group
-/// stalled until the network was repaired.
+/// Crashes the primary and partitions the network so that only one survivor, the hub, reaches all others. Returns how
+/// long the group then accepted no writes, or `None` if it stalled until the network was repaired.
 fn outage(mode: Mode) -> Option<u64> {
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
     options.min_in_sync = 3;
@@ -53,7 +53,7 @@ fn outage(mode: Mode) -> Option<u64> {
         "all replicas must be voters"
     );
 
-    // The hub misses one write.
+    // Disconnect the hub from the primary, so that the hub misses one write.
     world.partitioned.extend([(old, hub), (hub, old)]);
     world.propose(old, &["missed by the hub"]);
     world.settle();
@@ -66,7 +66,8 @@ fn outage(mode: Mode) -> Option<u64> {
     }
     let outage = time_to_write(&mut world, BROKEN_FOR);
 
-    // Both modes continue once the network is repaired, and have lost nothing.
+    // Repair the network. In both modes, the group must accept writes again and must still have the write that the hub
+    // missed.
     world.partitioned.clear();
     world.restart(old);
     time_to_write(&mut world, 10_000).expect("the group must accept writes again");

@@ -67,7 +67,8 @@ fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
         }
     }
     write(&mut world, &mut rng, 10);
-    // If the node with the newest disk is not in the in-sync set, one of the other two must keep its disk.
+    // Usually revert only one of the two disks. Always do so if the `intact` node is outside the in-sync set, so that
+    // one member keeps its newest disk.
     if rng.chance(60) || !world.configuration.is_in_sync(intact) {
         reverted.remove(rng.below(2) as usize);
     }

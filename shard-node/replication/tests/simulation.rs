@@ -61,7 +61,8 @@ impl Simulation {
         options.in_flight_bytes = 200 + rng.below(2000) as usize;
         options.lag_entries = 8 + rng.below(40);
         options.waiting_max = 20 + rng.below(100) as usize;
-        // The default of 30 s exceeds the time that a run has for its recovery.
+        // Let a slow replica rejoin after 2 s. The default of 30 s is longer than the time that a run allows for
+        // recovery.
         options.slow.return_after = Duration::from_secs(2);
         if mode.is_voting() && rng.chance(50) {
             // One entry per message. A replica can then hold inherited entries without the no-op that follows them.
@@ -74,7 +75,8 @@ impl Simulation {
         let ids: Vec<_> = world.nodes.keys().copied().collect();
         let bound = world.options.drift_ppm as u64;
         for id in &ids {
-            // Each rate differs from real time by at most half the bound, so two clocks differ by at most the bound.
+            // Each clock's rate differs from real time by at most half the drift bound, so any two clocks differ by at
+            // most the drift bound.
             let ppm = rng.below(bound) as i64 - bound as i64 / 2;
             let time = world.time;
             if let Some(node) = world.nodes.get_mut(id) {
@@ -242,7 +244,7 @@ impl Simulation {
         self.world.execute(changed.store_version(), changed.clone());
     }
 
-    /// The configurations that the nodes know.
+    /// Returns the newest configuration that each node knows.
     fn configurations(&self) -> impl Iterator<Item = GroupConfiguration> {
         let disks = self.world.nodes.values().filter_map(|n| n.volatile.hard.as_ref());
         disks.map(|hard| hard.configuration.clone())
@@ -387,8 +389,8 @@ impl Simulation {
             {
                 w.propose(id, &["last"]);
                 w.pass(250);
-                // A replica that has just been added has not acknowledged a heartbeat yet. Without a lease, the write
-                // is rejected, so try again.
+                // Stop once a write is acknowledged, otherwise try again. A newly added replica has not acknowledged a
+                // heartbeat yet, so the primary may lack a lease and reject the write.
                 if w.checks.acknowledged.len() > before {
                     break;
                 }
@@ -400,7 +402,8 @@ impl Simulation {
         if w.checks.acknowledged.len() == before {
             return Err("no progress after healing".into());
         }
-        // A member that diverged is removed from the in-sync set first and then rebuilt. That takes some seconds.
+        // Wait up to 10 s for the replicas to agree. A member that diverged must first be removed from the in-sync set
+        // and then rebuilt, which takes some seconds.
         for _ in 0..40 {
             if self.agree().is_ok() {
                 break;
@@ -416,11 +419,11 @@ impl Simulation {
             .map_or(Ok(()), |broken| Err(broken.clone()))
     }
 
-    /// Checks the loss certificates of `async` groups. No disk is lost in this mode, so the extent of every certificate
-    /// must be known in the end.
+    /// Checks the loss certificates of `async` groups. The simulation loses no disks in this mode, so in the end every
+    /// certificate must know which entries were lost.
     ///
-    /// Then repeats the check with the records of each disk left out in turn. If all certificates still claim a known
-    /// extent, the remaining disks must have recorded every loss.
+    /// Then repeats the check once per disk, ignoring that disk's records. If all certificates still claim to know
+    /// their losses, the remaining disks must have recorded every lost entry.
     fn certificates_are_true(&self) -> Result<(), String> {
         let w = &self.world;
         if !self.was_async() {
@@ -450,7 +453,7 @@ impl Simulation {
             .may_have_lost(Epoch::ZERO, self.world.options.mode)
     }
 
-    /// Entries that the disks have recorded as lost, optionally without one disk.
+    /// Returns the entries that the disks have recorded as lost. Ignores the disk of node `without`, if given.
     fn on_record(&self, without: Option<NodeId>) -> BTreeSet<(Index, Epoch)> {
         let disks = self.world.nodes.values().filter(|n| Some(n.id) != without);
         let changes = disks.flat_map(|node| &node.volatile.certificates);
@@ -495,8 +498,8 @@ impl Simulation {
     }
 }
 
-/// Bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or a whole node. The
-/// simulation of nodes (`tests/mutants.txt`) or a golden script finds them.
+/// Planted bugs that 1,000 seeds of this simulation do not find, because they need rare coincidences or code outside
+/// the protocol core. The simulation of whole nodes (`tests/mutants.txt`) or a golden script finds them.
 #[cfg(feature = "planted-bugs")]
 const TOO_RARE: [Bug; 15] = [
     // Even with this bug, a restarted replica waits longer than `grace` before it campaigns.
@@ -515,7 +518,7 @@ const TOO_RARE: [Bug; 15] = [
     Bug::FollowWallClock,
     // `reverted_disk.rs` finds this one.
     Bug::TrustOldCopy,
-    // The simulation of nodes checks each vote against the disk, and finds this one at once.
+    // The simulation of whole nodes finds this bug at once, because it checks each vote against the disk.
     Bug::RequestBeforeDurable,
 ];
 
@@ -599,13 +602,15 @@ fn play(mut sim: Simulation, seed: u64, mode: Mode, loud: bool) -> Result<Activi
 const REGRESSIONS: [(u64, Mode); 14] = [
     // A replica crashed while it installed a snapshot, and then applied an entry that was never committed.
     (68_721, Mode::Paxos),
-    // A disk was lost while the primary reduced the voters to two (a bug of the simulation).
+    // These seeds lost a disk while the primary was reducing the group to two voters. The bug was in the simulation,
+    // not in the protocol.
     (48_152, Mode::Raft),
     (53_017, Mode::Raft),
     (53_976, Mode::Paxos),
     (89_932, Mode::Paxos),
     (92_807, Mode::Paxos),
-    // After a snapshot from a voter, the winner fetched entries from two voters in turn, forever.
+    // After it received a snapshot from a voter, the election winner alternated forever between fetching entries from
+    // two voters.
     (50_246, Mode::Paxos),
     // A replica won a newer epoch while it held an entry of an older epoch, and the loss certificate never became
     // complete.
@@ -615,7 +620,8 @@ const REGRESSIONS: [(u64, Mode); 14] = [
     (37_535, Mode::Async),
     // A learner with a small send window counted as slow.
     (3_108, Mode::Sync),
-    // A deposed primary belatedly acknowledged an entry that the newer epoch had kept (a bug of the simulation).
+    // A deposed primary sent a late acknowledgement for an entry that the newer epoch had kept. The bug was in the
+    // simulation's check, not in the protocol.
     (49_672, Mode::Sync),
     (94_561, Mode::Sync),
 ];

@@ -93,7 +93,7 @@ impl SlowWorld {
         let now = world.time;
         let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
         for id in ids {
-            // The nodes do not tick at the same time.
+            // Tick each node every 25 ms, with an offset so that the nodes do not tick at the same time.
             if (now + 7 * id.0).is_multiple_of(25) {
                 world.tick(id);
             }
@@ -191,7 +191,7 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     assert_eq!(compacted, Some(4));
     slow.crash(N1);
     slow.pass(3_000);
-    // The first replica to campaign depends on when the link is repaired, so try several delays.
+    // Which replica campaigns first depends on when the link is repaired, so try several delays.
     for wait in 0..10 {
         let mut slow = slow.clone();
         slow.pass(wait * 20);
@@ -201,7 +201,8 @@ fn a_primary_is_elected_although_the_logs_diverge_at_a_compacted_entry() {
     }
 }
 
-/// `n2` forgets an epoch in which it acknowledged entries, and the only other replica that knows the epoch is down.
+/// The disk of `n2` reverts to an older copy, so `n2` forgets an epoch in which it acknowledged entries. The only other
+/// replica that knows this epoch is down. The next election must not reuse the epoch.
 #[test]
 fn two_entries_never_have_the_same_position() {
     for mode in [Mode::Raft, Mode::Paxos] {
@@ -269,7 +270,8 @@ fn silent_voters_are_removed_first() {
         world.crash(N3);
         world.crash(N5);
         world.pass(silent_for);
-        // If n2 left first, only n1 and n4 would answer, out of four voters.
+        // Remove n2 (alive) and n3 (crashed) from the list of replicas. The primary must remove n3 first. If it removed
+        // n2 first, only n1 and n4 would answer, which is no majority of four voters.
         place(&mut world, &[N1, N4, N5]);
         world.pass(5_000);
         assert_eq!(voters(&world, N1), [N1, N4, N5]);

@@ -27,8 +27,9 @@ impl KeyValueService {
         request: GroupRequest,
     ) -> Result<(), ReplicaFault> {
         let deadline = now.mono + request.deadline;
-        // If this node's cluster map lacks the group's change to `async`, a router with the same map would reject the
-        // write's receipt. `WrongGroup` makes the router retry instead.
+        // Reject the request if the keyspace differs, or if this node's cluster map does not show the group's change to
+        // `async` yet. A router with the same outdated map would reject the write's receipt. `WrongGroup` makes the
+        // router retry instead.
         if self.keyspace.id != request.keyspace || self.map_promises_too_much() {
             let map_version = node.map_version();
             node.reply(id, Err(RequestError::WrongGroup { map_version }));
@@ -151,9 +152,9 @@ impl KeyValueService {
             .try_for_each(|request| self.check_seen_of_coalesced(node, request.seen))
     }
 
-    /// [`KeyValueService::check_seen`] for one part of a coalesced request. That part's session may have seen an epoch
-    /// that this primary does not know. The router must then split the coalesced request instead of redirecting all of
-    /// it to another replica.
+    /// Runs [`KeyValueService::check_seen`] for one write of a coalesced request. If the write's session has seen an
+    /// epoch that this primary does not know, returns `HistoryLost` instead of `NotPrimary`. The router then splits the
+    /// coalesced request instead of redirecting all of it to another replica.
     fn check_seen_of_coalesced(&self, node: &NodeContext, seen: Option<LogPosition>) -> Result<(), RequestError> {
         match (self.check_seen(node, seen), seen) {
             (Err(RequestError::NotPrimary { .. }), Some(seen)) if self.log.is_primary() => {

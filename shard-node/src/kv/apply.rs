@@ -20,7 +20,7 @@ impl From<ApplyError> for ReplicaFault {
     }
 }
 
-/// Opens the state machine of a group on a generation of its state.
+/// Opens a group's state machine, using the given generation of its stored state.
 pub(crate) fn open_machine(
     node: &NodeContext,
     group: GroupId,
@@ -33,8 +33,8 @@ pub(crate) fn open_machine(
     Ok(machine)
 }
 
-/// The bounds of a keyspace's state machines. All replicas use the same bounds, because they derive them from the same
-/// options.
+/// Returns the limits for a keyspace's state machines. All replicas use the same limits, because they derive them from
+/// the same keyspace options.
 fn limits(keyspace: &Keyspace) -> Limits {
     Limits {
         retention: keyspace.options.idempotency_retention,

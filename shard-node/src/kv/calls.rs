@@ -15,7 +15,7 @@ pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 pub(super) enum CallPurpose {
     /// A participant asks the home group to decide a transaction.
     Decide(TransactionId),
-    /// The home group sends commits to a participant.
+    /// The home group tells a participant that these transactions have committed.
     Resolve { to: Participant, ids: Vec<TransactionId> },
     /// A read has found intents of this transaction and asks the home group for the decision.
     LookUp(TransactionId),

@@ -119,7 +119,8 @@ impl KeyValueService {
     /// Proposes a step of a cut. The step is accepted even with fewer than `min_in_sync` replicas in sync, so that the
     /// remaining replicas can still be backed up.
     fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) {
-        // The groups of a dropped keyspace are paused forever, so that they take no new transactions.
+        // Allow an unlimited pause only for a keyspace that is being dropped. Its groups are paused forever, so that
+        // they accept no new transactions.
         let closes = self.keyspace.dropping && matches!(step, CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER);
         if let CutStep::Pause { pause, .. } = step
             && (pause.is_zero() || pause > PAUSE_MAX)
@@ -193,8 +194,8 @@ impl KeyValueService {
         Ok(Ok((snapshot.point, CutAnswer::Verdicts(found))))
     }
 
-    /// Handles an applied step of a cut. After a pause, the current state is exactly that of the cut, and the replica
-    /// pins it.
+    /// Handles an applied step of a backup cut. Right after a pause entry is applied, the state is exactly the state of
+    /// the cut, so the replica pins a snapshot of it.
     pub(super) fn note_cut(&mut self, node: &NodeContext, now: Mono, entry: &Entry, answer: &CutAnswer) {
         let Payload::Command(command) = &entry.payload else {
             return;

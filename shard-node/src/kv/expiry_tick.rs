@@ -26,7 +26,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// How many groups of a node are checked in one tick.
 const GROUPS_PER_TICK: usize = 16;
 
-/// Whether `tick` checks `group`, on a node that hosts `groups` groups.
+/// Whether tick number `tick` should check `group` for due expiries. `groups` is the number of groups on this node.
 pub(super) fn has_turn(tick: u64, group: GroupId, groups: usize) -> bool {
     let turns = groups.div_ceil(GROUPS_PER_TICK).max(1) as u64;
     tick.wrapping_add(group.0).is_multiple_of(turns)

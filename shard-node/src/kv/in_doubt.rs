@@ -23,7 +23,7 @@ use std::time::Duration;
 /// Maximum number of calls in flight to one home group. The limit is per group, so an unresponsive home group does not
 /// delay transactions with other home groups.
 const CALLS_PER_HOME: usize = 256;
-/// Pause before a failed attempt is repeated.
+/// Delay before the primary asks the home group for the decision again after a failed call.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 struct Doubt {
@@ -31,7 +31,7 @@ struct Doubt {
     /// When the last heartbeat of the coordinator arrived.
     heartbeat: Option<Mono>,
     next: Next,
-    /// This primary has asked for the decision.
+    /// Whether this primary has asked the home group for the decision.
     was_asked: bool,
 }
 
@@ -254,9 +254,9 @@ impl KeyValueService {
         }
     }
 
-    /// Aborts a transaction in doubt after its home group was drained and removed. The transaction cannot have
-    /// committed, because a drained group has no unresolved commits. A new primary must first apply the entries that it
-    /// inherited: they can include the commit.
+    /// Aborts an in-doubt transaction whose home group was drained and removed. The transaction cannot have committed,
+    /// because a drained group has no unresolved commits. A new primary does nothing until it has applied its inherited
+    /// entries, because one of them may commit the transaction.
     fn abort_without_home(&mut self, id: TransactionId) {
         let is_current = self.log.last_status().ready && !self.log.has_committed();
         if is_current {
@@ -286,8 +286,8 @@ impl KeyValueService {
         }
     }
 
-    /// Remembers a decision until it is applied. Reads that find intents of the transaction use it. The home group has
-    /// recorded the decision, so it cannot change.
+    /// Caches a transaction's decision until this replica applies it. Reads that find the transaction's intents use the
+    /// cached decision. This is safe because the home group has recorded the decision, so it cannot change.
     pub(super) fn remember_verdict(&mut self, id: TransactionId, verdict: Verdict) {
         let Some(promise) = self.machine.promise_to(id) else {
             return;

@@ -4,9 +4,9 @@
 //! effect.
 //!
 //! **Guarantees.** If a read's level requires it to see acknowledged writes, the read sees every acknowledged commit,
-//! even one that is not resolved here. A read does not wait for undecided transactions: if the home group answers
-//! "undecided" after the read began, any commit is ordered after the read. If the home group does not answer, the read
-//! fails with `Locked` at its deadline.
+//! even one that this group has not resolved yet. A read does not wait for undecided transactions. If the home group
+//! answers "undecided" after the read began, a later commit is ordered after the read. If the home group does not
+//! answer, the read fails with `Locked` at its deadline.
 //!
 //! **Protocol.** The replica evaluates the read on the current values, notes the intents on its keys, and checks that
 //! the lease was valid during the evaluation. If an intent can affect the result at the read's level, the read waits
@@ -160,7 +160,8 @@ impl KeyValueService {
         None
     }
 
-    /// Asks the home group for a decision that a read needs, or joins a call that was not sent yet.
+    /// Asks the home group for the decision on a transaction whose intent a read has found. If a call for this
+    /// transaction is queued but not sent yet, the read shares that call.
     fn look_up_decision(&mut self, node: &mut NodeContext, id: RequestId, transaction: TransactionId) {
         let Some(read) = self.transactions.pending_reads.reads.get(&id) else {
             return;
@@ -186,7 +187,7 @@ impl KeyValueService {
         reads.insert(id);
     }
 
-    /// Repeats the lookups that got no answer.
+    /// Retries the decision lookups that the home group did not answer.
     pub(super) fn retry_lookups(&mut self, node: &mut NodeContext) {
         for (id, transaction) in std::mem::take(&mut self.transactions.pending_reads.retries) {
             self.look_up_decision(node, id, transaction);
@@ -209,8 +210,8 @@ impl KeyValueService {
             .remove(&call)
             .unwrap_or_default();
         let state = match result {
-            // `Promised` means that the group has only prepared the transaction. That group is not the home group and
-            // does not know the decision.
+            // Treat a `Promised` answer as a failed lookup. It comes from a group that has only prepared the
+            // transaction, so that group is not the home group and does not know the decision.
             Ok(Answered {
                 answer: Answer::Transaction(TransactionAnswer::State(state)),
                 ..
@@ -239,9 +240,9 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Schedules the retry of a lookup. If the home group was removed, restarts the read instead, because the primary
-    /// resolves such a transaction on its own. This replica must not infer the decision, because it can lag behind the
-    /// primary.
+    /// Schedules the retry of a decision lookup. If the home group was removed, restarts the read instead, because this
+    /// group's primary then resolves the transaction itself. This replica must not infer the decision, because it can
+    /// lag behind the primary.
     fn retry_lookup(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) {
         let pending_reads = &mut self.transactions.pending_reads;
         let Some(read) = pending_reads.reads.get(&id) else {
@@ -318,8 +319,8 @@ impl KeyValueService {
                 };
                 merge_rows(rows, complete, limit, committed);
                 if rows.is_empty() && !*complete {
-                    // An incomplete scan without rows gives the client no key to resume from. Evaluate the read again,
-                    // because the intents are being resolved by now.
+                    // The scan is incomplete but has no rows left, so the client would have no key to resume from.
+                    // Evaluate the read again, because the intents are already being resolved.
                     self.ask_permit(evaluated.id, evaluated.read);
                     return None;
                 }

@@ -1,5 +1,5 @@
-//! The primary's queue of requests that wait for locks. It decides the order in which they are proposed again. See
-//! `lock_waits` for the rules.
+//! The primary's queue of requests that wait for locks. The queue decides the order in which the primary proposes these
+//! requests again. See `lock_waits` for the rules.
 
 use crate::event::RequestId;
 use crate::kv::state_machine::{Command, LockKeys};
@@ -218,13 +218,14 @@ impl LockQueue {
         !self.woken.is_empty()
     }
 
-    /// Records that a prepare was applied. Returns whether this queue had proposed it again.
+    /// Records that the prepare of `transaction` was applied. Returns whether that prepare had waited in this queue and
+    /// was then proposed again.
     pub(super) fn woken_applied(&mut self, transaction: TransactionId) -> bool {
         self.woken.remove(&transaction).is_some()
     }
 
-    /// Records that a request will not enter the log. Returns its transaction if the request is a prepare that this
-    /// queue had woken.
+    /// Records that a request will not enter the log. If the request is a prepare that left this queue to be proposed
+    /// again, returns its transaction id.
     pub(super) fn woken_lost(&mut self, id: RequestId) -> Option<TransactionId> {
         let (transaction, _) = self.woken.iter().find(|(_, request)| **request == id)?;
         let transaction = *transaction;
@@ -232,8 +233,8 @@ impl LockQueue {
         Some(transaction)
     }
 
-    /// The transactions that requests wait for. The flag is true if the transaction's prepare was proposed again and is
-    /// not applied yet.
+    /// Returns the transactions that block waiting requests. Each comes with a flag that is true if its prepare was
+    /// proposed again and is not applied yet.
     #[cfg(debug_assertions)]
     pub(super) fn waited_for(&self) -> impl Iterator<Item = (TransactionId, bool)> {
         let holders = self.by_holder.keys().copied();
@@ -241,7 +242,7 @@ impl LockQueue {
     }
 }
 
-/// The locks that one batch of woken prepares will take.
+/// The locks that a batch of prepares will take when they are proposed again after waiting.
 #[derive(Default)]
 struct Granted {
     exclusive: BTreeMap<Bytes, TransactionId>,
@@ -251,7 +252,8 @@ struct Granted {
 impl Granted {
     /// Returns a transaction that has locks in conflict with this claim.
     fn rival_of(&self, claim: &Claim) -> Option<TransactionId> {
-        // One prepare may have been sent twice. It gets its locks once, and both requests are answered.
+        // A duplicate of a prepare does not conflict with the original. The transaction gets its locks once, and both
+        // requests are answered.
         let another = |id: &TransactionId| *id != claim.rank.1;
         let written = |key: &Bytes| self.exclusive.get(key).copied().filter(another);
         let read = |key: &Bytes| self.shared.get(key).copied().filter(another);

@@ -1,9 +1,9 @@
 //! Requests that wait for locks, in the memory of the primary (rule 16).
 //!
-//! **Guarantees.** No wake-up is lost, and no request waits forever. A request is proposed again when the blocking
-//! transaction releases its locks. After `lock_wait`, the request fails with `Locked`, and the sender retries it.
-//! "Blocked" is not an outcome and is not recorded. When the role changes, all waiting requests fail with
-//! `NOT_PRIMARY`, because they were not ordered.
+//! **Guarantees.** No wake-up is lost, and no request waits forever. The primary proposes a request again when the
+//! blocking transaction releases its locks. After `lock_wait`, the request fails with `Locked`, and the sender retries
+//! it. The state machine records no outcome for a blocked request. When the replica's role changes, all waiting
+//! requests fail with `NOT_PRIMARY`, because they were not ordered.
 //!
 //! **Protocol.** The state machine detects a conflict when it applies a command. The request then waits for the
 //! transaction that holds the lock. When the holder releases its locks, the primary proposes its waiters again in one
@@ -12,8 +12,8 @@
 //! get the lock, the rest are proposed in turn. Each holder is thus older than the previous one, so the oldest prepare
 //! eventually gets the lock.
 //!
-//! **Fairness.** Readers that hold shared locks one after the other could block a writer forever. A new prepare
-//! therefore aborts its transaction to give way:
+//! **Fairness.** A series of readers with shared locks could starve a writer. A new prepare therefore yields by
+//! aborting its own transaction. It yields:
 //! - to an older prepare that waits for an exclusive lock on a key that the new one would lock as shared,
 //! - to a plain write or one-group transaction that has waited for [`PRECEDENCE_AFTER`] and is blocked by a transaction
 //!   older than the new prepare. Wait-die would also abort the new prepare if that prepare wanted an exclusive lock on
@@ -135,7 +135,8 @@ impl KeyValueService {
         }
     }
 
-    /// Handles a request that will not enter the log. Proposes the requests that were waiting for that request.
+    /// Handles a request that will not enter the log. If it is a prepare that had waited for locks, proposes the
+    /// requests queued behind it.
     pub(super) fn will_not_be_ordered(&mut self, node: &mut NodeContext, now: Now, id: RequestId) {
         if let Some(transaction) = self.transactions.lock_queue.woken_lost(id) {
             self.wake(node, now, transaction);

@@ -116,8 +116,8 @@ impl KeyValueService {
         }
     }
 
-    /// Steps the core for the first time after the replica was opened. The core records the start on disk, and the
-    /// service applies the entries that are known to be committed.
+    /// Runs the first step of the replication core after the replica was opened. The core records the start on disk,
+    /// and the service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.resume_watches(node, now);
         self.control(node, now, Input::Tick { disk_healthy: true })

@@ -17,13 +17,15 @@ pub(super) struct PendingRead {
 #[derive(Default)]
 pub(super) struct PendingReads {
     pub(super) reads: BTreeMap<RequestId, PendingRead>,
-    /// Calls in flight, each with the reads that it serves.
+    /// Decision lookups in flight, each with the reads that wait for its response.
     pub(super) lookups: BTreeMap<CallId, BTreeSet<RequestId>>,
-    /// Calls that were not sent yet. Further reads can join them.
+    /// Decision lookups that were not sent yet, by transaction. Further reads that need the same decision can share
+    /// them.
     pub(super) unsent: BTreeMap<TransactionId, CallId>,
-    /// Lookups without an answer. The next tick repeats them.
+    /// Decision lookups that got no answer. The next tick retries them.
     pub(super) retries: BTreeSet<(RequestId, TransactionId)>,
-    /// Reads that wait until these committed transactions are resolved here.
+    /// Reads that wait for this group to resolve the intents of committed transactions, each with the ids of those
+    /// transactions.
     pub(super) resolving: BTreeMap<RequestId, (Read, BTreeSet<TransactionId>)>,
 }
 
@@ -45,7 +47,7 @@ impl PendingReads {
         all.reads.into_keys().chain(all.resolving.into_keys()).collect()
     }
 
-    /// Takes the reads that waited only for this transaction to be resolved.
+    /// Removes and returns the reads that have nothing left to wait for now that `transaction` is resolved.
     pub(super) fn take_resolved(&mut self, transaction: TransactionId) -> Vec<(RequestId, Read)> {
         for (_, open) in self.resolving.values_mut() {
             open.remove(&transaction);
@@ -54,8 +56,8 @@ impl PendingReads {
         done.map(|(id, (read, _))| (id, read)).collect()
     }
 
-    /// Stops further reads from joining the unsent calls, because these calls are about to be sent. Later reads need
-    /// new calls.
+    /// Stops further reads from sharing the unsent decision lookups, which are about to be sent. Later reads need new
+    /// lookups.
     pub(super) fn close_lookups(&mut self) {
         self.unsent.clear();
     }

@@ -28,7 +28,8 @@ impl KeyValueService {
         }
     }
 
-    /// Returns the premature answer, if a planted bug answers the command as soon as it is ordered.
+    /// Returns a premature answer if a planted bug is enabled that replies as soon as the command is appended to the
+    /// log.
     pub(super) fn early_answer(&mut self, id: RequestId, index: Index) -> Option<Answer> {
         let bugs = &self.machine.bugs;
         match self.writes.early.remove(&id)? {

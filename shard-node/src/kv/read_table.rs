@@ -44,7 +44,8 @@ pub(super) struct Read {
     /// The newest position that the client's session has seen.
     pub(super) seen: Option<LogPosition>,
     pub(super) kind: ReadKind,
-    /// All committed transactions that the read must see are resolved here, so it ignores intents.
+    /// Whether the read ignores intents. Set once this group has resolved all committed transactions that the read must
+    /// see.
     pub(super) past_intents: bool,
     /// Selects the current level: 0 is `level`, and n is `acceptable[n - 1]`.
     choice: usize,
@@ -108,7 +109,8 @@ pub(super) struct EvaluatedRead {
     pub(super) role: Role,
     /// Intents that can affect the answer. The read is answered only after their decisions are known.
     pub(super) intents: FoundIntents,
-    /// The lease was valid when the read was evaluated. It need not be checked again after the decisions have arrived.
+    /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
+    /// for transaction decisions.
     pub(super) is_checked: bool,
 }
 

@@ -62,8 +62,8 @@ impl KeyValueService {
     /// Asks the core for a permit. The caller must then call `drain` to process the core's answer.
     pub(super) fn ask_permit(&mut self, id: RequestId, mut read: Read) {
         let wanted = match read.tried() {
-            // Reporting an outcome acknowledges the write. Only a primary with a valid lease may do that, even in
-            // `async`.
+            // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
+            // valid lease may do that, even in `async`.
             _ if matches!(read.kind, ReadKind::Outcome(_)) => ReadWanted::Linearizable,
             Level::Linearizable => ReadWanted::Linearizable,
             Level::Bounded(bound) => ReadWanted::Bounded(bound),
@@ -342,7 +342,7 @@ impl KeyValueService {
     }
 }
 
-/// The index of the write that had these outcomes. None if it changed nothing.
+/// Returns the log index of the write request that had these outcomes, or `None` if none of its writes was applied.
 fn index_of(outcomes: &[WriteOutcome]) -> Option<Index> {
     let versions = outcomes.iter().filter_map(|outcome| match outcome {
         WriteOutcome::Applied { version, .. } => Some(Index(version.0)),

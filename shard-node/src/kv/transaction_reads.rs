@@ -146,8 +146,8 @@ impl KeyValueService {
         Ok(Ok(TransactionAnswer::Observations(observations)))
     }
 
-    /// Checks that earlier reads are still valid and that no key has an intent. An intent counts even if its
-    /// transaction is decided.
+    /// Checks that the transaction's earlier reads are still valid and that none of their keys has an intent. An intent
+    /// prevents validation even if its transaction is already decided.
     fn validate(
         &mut self,
         node: &NodeContext,
@@ -172,8 +172,8 @@ impl KeyValueService {
         Ok(Ok(TransactionAnswer::Validation(Validation::Valid)))
     }
 
-    /// Returns the intents on the keys that were read. Validation checks intents before versions. A value read from an
-    /// intent has a version that the state does not show until the intent is resolved.
+    /// Returns the intents on the keys that were read. Validation must check intents before it compares versions,
+    /// because a value read from an intent gets its version in the state only when the intent is resolved.
     fn intents_seen(&self, node: &NodeContext, reads: &[ReadCheck]) -> Result<BTreeSet<IntentSeen>, ReplicaFault> {
         let mut intents = BTreeSet::new();
         for read in reads.iter().filter(|_| !node.io.bugs.has(Bug::ReadPastIntents)) {
@@ -190,7 +190,8 @@ impl KeyValueService {
     fn list(&self, now: Mono, limit: u32) -> Vec<TransactionInfo> {
         let age = |at_ms: u64, known: Option<Duration>| {
             let replicated = Duration::from_millis(self.machine.time().0.saturating_sub(at_ms));
-            // Replicated time does not advance while nothing is written.
+            // Replicated time does not advance without writes, so also use the locally measured age and take the larger
+            // one.
             replicated.max(known.unwrap_or_default())
         };
         let limit = (limit as usize).min(MAX_TRANSACTION_KEYS);

@@ -1,5 +1,5 @@
-//! A replica's transaction work that is not replicated. Its state is in memory, and most of it runs only on the
-//! primary.
+//! Background transaction tasks of a replica. Their state is in memory and is not replicated. Most of them run only on
+//! the primary.
 
 use super::KeyValueService;
 use super::calls::CallPurpose;

@@ -200,8 +200,8 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Proposes an internal command that belongs to no request. If the core rejects it, the originating task retries
-    /// later.
+    /// Proposes a command for a background task, not for a client request. If the core rejects the command, the task
+    /// retries later.
     pub(super) fn propose_own(&mut self, node: &mut NodeContext, command: &Command) {
         let id = node.own_proposal();
         self.writes.queue.push(Proposal {
@@ -212,8 +212,8 @@ impl KeyValueService {
         });
     }
 
-    /// Proposes resolutions. One entry holds at most [`MAX_TRANSACTION_BYTES`] bytes and [`MAX_TRANSACTION_KEYS`]
-    /// transactions.
+    /// Proposes `Resolve` commands, split over as many entries as needed. One entry resolves at most
+    /// [`MAX_TRANSACTION_BYTES`] bytes of writes and [`MAX_TRANSACTION_KEYS`] transactions.
     pub(super) fn propose_resolutions(&mut self, node: &mut NodeContext, all: Vec<Resolution>) {
         let (mut entry, mut bytes) = (Vec::new(), 0);
         for resolution in all {

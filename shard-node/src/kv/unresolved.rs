@@ -16,14 +16,15 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long the coordinator has to resolve a commit.
+/// How long the home group's primary waits for the coordinator to resolve a commit before it notifies the participants
+/// itself.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Maximum number of commits that one tick resends.
 const AT_ONCE: usize = 256;
 
 struct UnresolvedCommit {
     since: Mono,
-    /// When the primary sends the commit next.
+    /// When the primary next sends the commit decision to the remaining participants.
     next: Mono,
     /// The participants that have not answered.
     remaining: BTreeSet<Participant>,
@@ -65,7 +66,7 @@ impl UnresolvedCommits {
         self.finished.remove(&id);
     }
 
-    /// Returns a commit that is due, and reschedules it for `next`.
+    /// Returns a commit whose decision is due to be resent, and schedules the following resend for `next`.
     fn take_due(&mut self, now: Mono, next: Mono) -> Option<TransactionId> {
         let (at, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         self.due.remove(&(at, id));
@@ -99,7 +100,7 @@ impl KeyValueService {
         }
     }
 
-    /// Sends the commits that are due to their participants.
+    /// Resends commit decisions to the participants that have not confirmed them, once the resend time has come.
     pub(super) fn resend_resolves(&mut self, node: &mut NodeContext, now: Now) {
         let mut resolves: BTreeMap<Participant, Vec<Resolution>> = BTreeMap::new();
         let next = now.mono + ANSWER_WITHIN + ANSWER_WITHIN / 2;

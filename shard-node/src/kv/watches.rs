@@ -184,7 +184,8 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let after = poll.query.after.unwrap_or_default();
         if !self.log.history().holds(after.position) || first_of(after) <= self.log.kept_after() {
-            // The cursor's position was lost or compacted. Start the read anyway, because it reports the error.
+            // The cursor's log position was lost in a failover or compacted. Start the read anyway, so that the read
+            // returns the error to the client.
             return self.read_changes(node, now, id, poll);
         }
         let first_only = ChangesQuery {

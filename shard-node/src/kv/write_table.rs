@@ -12,7 +12,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Acknowledged {
     pub(super) by: Arc<[NodeId]>,
-    /// From this moment on, the lease must be checked again before the response is sent.
+    /// The time from which the lease must be checked again before the response is sent. `None` if no check is needed.
     pub(super) recheck_before: Option<Mono>,
 }
 

@@ -21,8 +21,8 @@ use fulcrum_types::{
 };
 
 impl KeyValueService {
-    /// Queues the command of a request. All commands of an iteration are proposed together. [`Proposal`] explains
-    /// `ends_doubt`.
+    /// Queues the command of a request. All commands of one event loop iteration are proposed together. See
+    /// [`Proposal`] for the meaning of `ends_doubt`.
     pub(super) fn queue(&mut self, id: RequestId, arrived: Mono, mut command: Bytes, ends_doubt: bool) {
         self.plant_in_command(id, &mut command);
         self.writes.queue.push(Proposal {
@@ -152,8 +152,8 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            // A blocked command that is still at its proposed position was handled above. Entries without a command are
-            // never blocked.
+            // This arm is not reached in practice. The code above handles blocked and overwritten commands, and entries
+            // without a command are never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
             ApplyOutcome::Rejected(error) => Err(error.into()),
             ApplyOutcome::Noop => Err(RequestError::Unknown {

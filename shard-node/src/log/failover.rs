@@ -1,6 +1,7 @@
 //! Measures the phases of a failover at the new primary.
 //!
-//! A replica campaigns ("proposes itself") by a compare-and-swap or, in `raft` and `paxos`, by voting for itself.
+//! A failover starts when a replica campaigns to become primary. The replica does so by a compare-and-swap or, in
+//! `raft` and `paxos`, by voting for itself.
 
 use super::CoreStatus;
 use crate::event::FailoverPhases;
@@ -12,9 +13,9 @@ use std::time::Duration;
 pub(super) struct Failover {
     /// When the last message of the primary arrived.
     heard: Mono,
-    /// When this replica first proposed itself as primary in the current campaign.
+    /// When this replica started its current campaign to become primary.
     campaigned: Option<Mono>,
-    /// The last epoch for which this replica proposed itself.
+    /// The last epoch for which this replica campaigned.
     proposed: Epoch,
     epoch: Epoch,
     won: Mono,
@@ -84,7 +85,8 @@ impl Failover {
         Some(self.phases)
     }
 
-    /// Records an acknowledged client write. Returns all phases if it is the first such write of the epoch.
+    /// Records an acknowledged client write. If it is the first of the epoch, returns the durations of all failover
+    /// phases.
     pub(super) fn acknowledged(&mut self, now: Mono) -> Option<(Epoch, FailoverPhases)> {
         let ready = self.ready.filter(|_| self.awaiting)?;
         self.awaiting = false;

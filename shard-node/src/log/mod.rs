@@ -67,7 +67,8 @@ pub(crate) enum LogEvent {
     /// The state was replaced, so the service must open the state machine again. The log no longer has the entries that
     /// were not applied.
     StateReplaced {
-        /// The last entry in the installed snapshot. None: the state is empty, and read permits are invalid.
+        /// Position of the last entry in the installed snapshot. `None` means that the state was dropped: it is now
+        /// empty, and earlier read permits are invalid.
         snapshot: Option<LogPosition>,
     },
 }

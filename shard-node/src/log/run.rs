@@ -94,7 +94,8 @@ impl ReplicatedLog {
     }
 
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
-        // Epoch, configuration and data id are part of the hard state, and the role follows from them.
+        // Mark the cached status as outdated if the change can affect it. The hard state holds the epoch, configuration
+        // and data id, which determine the role.
         self.last_status.is_outdated |= matches!(
             change,
             LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. }
@@ -168,7 +169,8 @@ impl ReplicatedLog {
 
     fn report_divergence(&self, io: &mut NodeIo, divergence: &Divergence) {
         if divergence.entries.is_empty() && !divergence.complete {
-            // The record has only a count. The replica that held the entries reports them if it rejoins the group.
+            // The divergence record holds only the number of lost entries, not the entries. The replica that held the
+            // entries reports them if it rejoins the group.
             return;
         }
         io.observe(Observation::DivergenceRecorded {

@@ -28,7 +28,7 @@ pub(crate) struct CoreStatus {
 }
 
 impl CoreStatus {
-    /// Extracts the fields from `status`. `mode` is the default if the configuration names no mode.
+    /// Extracts the fields from `status`. Falls back to `mode` if the group's configuration specifies no mode.
     pub(super) fn of(status: &Status, mode: Mode) -> Self {
         Self {
             role: status.role,
@@ -79,11 +79,13 @@ impl ReplicatedLog {
         status.role == Role::Primary && status.epoch == epoch && status.ready && status.lease_left.is_some()
     }
 
-    /// Whether the last steps of the core may have changed the role. During a failover, any step can change the role.
+    /// Whether the cached status must be refreshed because the core's latest steps may have changed the role. During a
+    /// failover, any step can change the role.
     pub(crate) fn needs_refresh(&self, io: &NodeIo) -> bool {
         let status = &self.last_status;
         let leads = self.is_primary() && status.ready;
-        // A message can reveal the primary. In `raft` and `paxos`, a vote or a completed write can end an election.
+        // Refresh after every step while no primary is known or this replica is taking over. Any message can reveal the
+        // primary, and in `raft` and `paxos` a vote or a completed disk write can end an election.
         let takes_over = status.primary.is_none_or(|primary| primary == io.node) && !leads;
         status.is_outdated || takes_over
     }

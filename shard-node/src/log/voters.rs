@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Tracks the last message received from each peer.
 #[derive(Debug)]
 pub(super) struct VoterContacts {
-    /// Data id and arrival time of the message.
+    /// For each peer, the data id in its last message and the time when that message arrived.
     heard: BTreeMap<NodeId, (DataId, Mono)>,
     /// A voter that has sent nothing for this long is missing.
     pub(super) timeout: Duration,

@@ -147,7 +147,7 @@ impl NodeMetrics {
     }
 }
 
-/// Returns the peer that delays the commit, if it is the only in-sync peer that does.
+/// Returns the in-sync peer that the next commit is waiting for. Returns `None` unless exactly one such peer exists.
 fn waited_for(status: &Status) -> Option<NodeId> {
     if status.commit >= status.persisted {
         return None;
@@ -160,7 +160,7 @@ fn waited_for(status: &Status) -> Option<NodeId> {
     behind.next().is_none().then_some(first.node)
 }
 
-/// Raises a counter to the total `to`, which another component has counted.
+/// Raises a counter to `to`, a running total that another component maintains.
 fn raise(counter: &IntCounterVec, label: &str, to: u64) {
     let counter = counter.with_label_values(&[label]);
     counter.inc_by(to.saturating_sub(counter.get()));

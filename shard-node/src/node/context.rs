@@ -16,11 +16,11 @@ const OWN: u64 = 1 << 63;
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
-    /// The part that replicated logs use.
+    /// The resources that the replicated logs use: node id, store and output queue.
     pub(crate) io: NodeIo,
     pub(crate) settings: NodeSettings,
     pub(crate) boot: BootId,
-    /// None until the metadata store has answered.
+    /// The cluster map. `None` until the first map arrives from the metadata store.
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// Unanswered requests.
     pub(crate) requests: Requests,
@@ -82,8 +82,8 @@ impl NodeContext {
         self.map.as_ref().is_some_and(|map| map.is_removed(group))
     }
 
-    /// Whether a home group was removed after all its commits had been resolved. A transaction of that home group that
-    /// is still in doubt was not committed.
+    /// Whether the group `home` was removed after all its commits had been resolved. If so, any in-doubt transaction
+    /// with this home group did not commit.
     pub(crate) fn is_drained(&self, home: GroupId) -> bool {
         self.map.as_ref().is_some_and(|map| map.is_drained(home))
     }

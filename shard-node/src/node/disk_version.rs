@@ -23,7 +23,8 @@ pub(super) struct DiskVersion {
     current: u64,
     /// The disk is an older copy of this node's disk.
     pub(super) reverted: bool,
-    /// When the next increment is due. None until the metadata store has answered.
+    /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
+    /// store.
     next: Option<Mono>,
     /// The increment in flight, and the batch that makes it durable.
     pending: Option<(BatchId, u64)>,

@@ -27,7 +27,7 @@ impl Node {
         for group in here.collect::<Vec<GroupId>>() {
             match self.belonging(&map, group) {
                 Belonging::Here => {}
-                // A stopped replica can neither report its losses nor vote.
+                // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
                 Belonging::Retained if self.replicas.contains_key(&group) => {
                     self.retained.insert(group);
                 }

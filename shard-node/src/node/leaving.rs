@@ -1,8 +1,8 @@
 //! Decides which replicas belong elsewhere, and deletes their data.
 //!
-//! **When data may be deleted.** The node's cluster map can be outdated, because the metadata store may return an older
-//! map first after a start. A group that an outdated map does not place here may be placed here by now. The node
-//! therefore removes a replica only in two cases: the map is newer than the replica's configuration, or that
+//! **When data may be deleted.** The node's cluster map can be outdated, because the first map from the metadata store
+//! after a start may be an old one. A newer map may place a group on this node although the node's map does not. The
+//! node therefore removes a replica only in two cases: the map is newer than the replica's configuration, or that
 //! configuration lists this node neither as a replica nor as in sync. This is safe for three reasons:
 //! - Map and configuration versions are comparable, because both are revisions of the same store.
 //! - Placement adds a replica to the map and to the configuration in one transaction.
@@ -56,7 +56,8 @@ impl Node {
             return Belonging::Elsewhere;
         };
         let initial = keyspace.initial_mode();
-        // The group may have switched to `async` just before this replica failed as its primary.
+        // If this replica missed a mode change, the group may have switched to `async` just before this replica failed
+        // as primary. The replica may then have lost writes to report.
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         // This replica may not know yet that its group has changed to `raft` or `paxos`.

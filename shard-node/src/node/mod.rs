@@ -132,7 +132,7 @@ impl Node {
         })
     }
 
-    /// Plants a bug that verification must find. Call it before the first event.
+    /// Enables a deliberate bug, to check that the tests detect it. Call this before the first event.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, bug: Bug) {
         self.context.io.bugs.plant(bug);

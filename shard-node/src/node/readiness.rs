@@ -30,7 +30,7 @@ impl Node {
         if let Some((group, reason)) = self.stopped.first_key_value() {
             return Err(format!("the replica of {group} has stopped: {reason}"));
         }
-        // Clients do not use replicas that the map places elsewhere.
+        // Ignore retained replicas. The cluster map places their groups elsewhere, so clients do not use them.
         let mut placed = self
             .replicas
             .iter()

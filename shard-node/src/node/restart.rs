@@ -84,7 +84,7 @@ impl Opener<'_> {
         if (trusted && !self.reverted) || node.io.bugs.has(Bug::KeepDataId) {
             return known;
         }
-        // For a reverted disk, the core reports the new data id instead.
+        // If the disk is an older copy, the core causes the `NewData` observation later, so do not emit it here.
         if !self.reverted {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });

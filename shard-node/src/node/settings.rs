@@ -37,8 +37,8 @@ pub struct NodeSettings {
     pub in_doubt_timeout: Duration,
     /// Maximum time before a participant asks the home group for the decision, even if coordinator heartbeats arrive.
     pub in_doubt_max: Duration,
-    /// How long a group waits after a failover before the next one. Doubles while failovers follow each other closely.
-    /// Does not apply if the primary's node has lost its lease.
+    /// Minimum time between two failovers of a group. The pause doubles while failovers occur in quick succession. It
+    /// does not apply if the primary's node has lost its node lease.
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.
     pub failover_pause_max: Duration,

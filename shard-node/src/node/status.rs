@@ -39,7 +39,7 @@ pub struct NodeStatus {
     pub disk: Option<DiskSpace>,
     /// Why the node must stop, if it must.
     pub fatal: Option<String>,
-    /// The pauses between failovers of one group.
+    /// The configured initial and maximum pause between two failovers of one group.
     pub failover_pauses: FailoverPauses,
 }
 
@@ -109,7 +109,7 @@ impl Node {
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
             staged_bytes: self.context.io.store.pending_bytes(),
-            // The event loop adds this, because the node has no access to the file system.
+            // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             fatal: self.fatal.clone(),
             failover_pauses: FailoverPauses {

@@ -1,8 +1,8 @@
 //! A bidirectional stream without its own task. Each poll accepts new requests and sends finished responses.
 //!
 //! The event loop encodes responses into the stream's [`Outbox`]. One poll sends all of them as one batch. The stream
-//! accepts requests only while the client reads responses. A client that stops reading is therefore not served any
-//! further. Such a client costs at most the memory for its outstanding responses.
+//! accepts requests only while the client reads responses. A client that stops reading therefore uses no more memory
+//! than its outstanding responses need.
 
 use fulcrum_common::wire::Malformed;
 use fulcrum_common::wire::batch::{ANSWER_BYTES, Batch, BatchBuilder};
@@ -42,7 +42,7 @@ impl<A: Message> Outbox<A> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers an outstanding response. Returns the number of outstanding responses before this call.
+    /// Increments the count of outstanding responses for a newly accepted request. Returns the previous count.
     pub(super) fn expect(&self) -> usize {
         let mut state = self.state();
         state.outstanding += 1;

@@ -48,8 +48,8 @@ pub(super) fn may_force(
             alive.join(" ")
         ));
     }
-    // After a restart, this replica does not know the logs of the other replicas. It must wait until they report their
-    // logs, because one may be longer.
+    // After a restart, this replica does not know how long the other replicas' logs are. Reject the forced start until
+    // every live replica has reported, because one may have a longer log.
     let is_silent = |other: &NodeId| {
         *other != node && !dead.contains(other) && replica.probed.iter().all(|p| p.member.node != *other)
     };

@@ -1,4 +1,5 @@
-//! The public API for the groups on this node. Clients that find the groups themselves use it directly.
+//! The public API for the groups on this node. It serves clients that route their requests themselves, without a
+//! router.
 
 use super::convert::{self, Frame, Part, PartAnswer};
 use super::duplex::{Duplex, Outbox};
@@ -105,8 +106,8 @@ impl ResponseKind {
 }
 
 impl ServiceContext {
-    /// Submits all operations of a message. Even an empty operation gets a response, so the number of operations per
-    /// message is limited.
+    /// Submits all operations of a pipeline message. Rejects a message with more than `MAX_BATCH_OPS` operations,
+    /// because even an empty operation needs memory for its response.
     fn take_in(
         &self,
         caller: &Caller,
@@ -170,8 +171,8 @@ impl v1::kv_server::Kv for KvService {
         &self,
         _: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        // Groups measure the age of a client id in their replicated time. After a clock correction, the wall clock can
-        // be far behind the replicated time.
+        // Use the newest replicated time as the issue time, because groups measure the age of a client id in replicated
+        // time. After a clock correction, the wall clock can be far behind it.
         let times = self.context.inquire(Inquiry::GroupTimes).await?;
         let issued_at_ms = times.map_or_else(|| self.context.clock.now().wall_ms, |(_, newest_ms)| newest_ms);
         Ok(Response::new(v1::OpenSessionResponse {

@@ -1,7 +1,8 @@
 //! The gRPC services of a node. They decode requests, submit them to the event loop and encode the responses.
 //!
-//! [`kv`] serves clients that find the groups of this node themselves. [`shard`] serves routers and operators. Requests
-//! on a stream need no task or channel of their own: [`duplex`] submits them and sends the responses in batches.
+//! [`kv`] serves clients that route their requests themselves, without a router. [`shard`] serves routers and
+//! operators. Requests on a stream need no task or channel of their own: [`duplex`] submits them and sends the
+//! responses in batches.
 
 mod certificates;
 mod convert;

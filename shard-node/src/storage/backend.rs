@@ -40,7 +40,7 @@ impl Space {
 /// How soon a change must be written, and how durable it must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
-    /// Written later, because the log can rebuild the change. Used for applied state.
+    /// The change may be written later, because replaying the log can rebuild it. Used for applied state.
     #[default]
     Lazy,
     /// Passed to the operating system in this iteration of the event loop. It survives a crash of the process, but not
@@ -109,8 +109,9 @@ pub trait Backend: Reader + Send {
     /// Frees the disk space of deleted records soon. Call it after deleting many records.
     fn compact(&self) {}
 
-    /// Returns the key that the store must write to each space after it removes a group, or `None` if the backend needs
-    /// no such key. The key consists of fewer than 8 zero bytes.
+    /// Returns the key of a marker record that lets the backend free disk space, or `None` if the backend needs no
+    /// marker. The store must write the marker to each space after it removes a group. The key consists of fewer than 8
+    /// zero bytes.
     fn removal_marker(&self) -> Option<Bytes>;
 
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.

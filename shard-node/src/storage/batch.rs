@@ -1,4 +1,5 @@
-//! Changes that become durable together, and reads that see them before that.
+//! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
+//! durable.
 
 use super::backend::{RangeIter, Space};
 use super::error::StorageError;

@@ -4,9 +4,9 @@
 //! `Opening` when it is promoted. Replicas with the old history record their diverged entries before they truncate
 //! them.
 //!
-//! A node stores two more records next to the certificate. One says that the certificate's epoch acknowledged nothing.
-//! The other lists the epochs that this node never led, up to the certificate's epoch. [`fulcrum_types::LossReports`]
-//! explains their use.
+//! A node stores two more records next to the certificate. One marks the certificate's epoch as empty, which means that
+//! no write was acknowledged in it. The other lists the epochs that this node never led, up to the certificate's epoch.
+//! [`fulcrum_types::LossReports`] explains their use.
 //!
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 

@@ -82,7 +82,7 @@ pub(super) fn decode_hard_state(record: &Bytes) -> Result<HardState, Malformed> 
         forced: Epoch(decoder.varint()?),
         configuration: get_configuration(&mut decoder)?,
         epoch_starts: get_epoch_starts(&mut decoder)?,
-        // Records of earlier releases end here.
+        // The remaining fields are optional, because records written by earlier releases end here.
         reverted_from: match decoder.is_empty() {
             true => DataId::ZERO,
             false => DataId(decoder.varint()?),

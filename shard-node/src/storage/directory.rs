@@ -76,7 +76,8 @@ impl Directory {
         self.path.join(name)
     }
 
-    /// Hash of cluster and node. Records with another tag belong to another store and are rejected.
+    /// Returns a hash of the cluster id and node id. Records tagged with a different hash belong to another store and
+    /// are rejected.
     pub(super) fn tag(&self) -> u64 {
         self.tag
     }

@@ -11,9 +11,9 @@ use super::store::Store;
 use bytes::Bytes;
 use fulcrum_common::record::{Decoder, put_varint};
 
-/// Key of the disk version. The key of every group record begins with an 8-byte group id. This key is shorter, so the
-/// node does not delete it as a leftover of a removed group. It sorts after all group records, because group ids begin
-/// with zero bytes.
+/// Key of the disk version record. It is shorter than the 8-byte group id that starts every group's keys, so the node
+/// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with
+/// zero bytes.
 const KEY: &[u8] = b"disk";
 
 /// Returns the version of this disk, or 0 before the first increment.

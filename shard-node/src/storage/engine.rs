@@ -216,8 +216,8 @@ fn start(store: &Path, options: FjallOptions) -> Result<OpenedEngine, fjall::Err
         .cache_size(options.cache_bytes)
         .max_journaling_size(options.journal_bytes.max(64 * MIB))
         .max_cached_files(Some(open_files::for_tables()))
-        // With two worker threads, one spins while the other compacts. The idle thread repeatedly dequeues and requeues
-        // the compaction request.
+        // Use one worker thread. With two, the idle thread busy-loops during a compaction: it repeatedly dequeues and
+        // requeues the compaction request.
         .worker_threads(1)
         .manual_journal_persist(true)
         .open()?;

@@ -109,9 +109,9 @@ impl Backend for FjallBackend {
         }
     }
 
-    /// The engine deletes a journal only if the tables of each space hold a record at least as new as the journal.
-    /// Compaction drops tombstones, so an idle node would keep its journals without the marker. No group uses the
-    /// marker's key.
+    /// Returns a key that no group uses. The engine deletes a journal only if the tables of each space hold a record at
+    /// least as new as the journal. Compaction drops tombstones, so without this marker record an idle node would keep
+    /// its journals.
     fn removal_marker(&self) -> Option<Bytes> {
         Some(Bytes::from_static(&[0, 0]))
     }

@@ -23,7 +23,7 @@ use bytes::{Buf, Bytes};
 use fulcrum_replication::contract::{HardState, LogChange, SnapshotChunk, TransferId};
 use fulcrum_types::{Entry, GroupId, Index, LogPosition, ReplicatedTime};
 
-/// Position before the first entry of a log.
+/// The base of a log: the position just before its first retained entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogBase {
     /// The last entry that a compaction or a snapshot removed.
@@ -38,7 +38,7 @@ pub struct OpenedGroup {
     pub storage: GroupStore,
     /// The last durable hard state. Its commit index includes everything known to be applied. `None` on an empty disk.
     pub hard_state: Option<HardState>,
-    /// Position before the log.
+    /// The position just before the first retained log entry.
     pub base: LogBase,
     /// The retained log, without gaps.
     pub log: Vec<Entry>,
@@ -47,9 +47,9 @@ pub struct OpenedGroup {
 /// What remains of a group that is removed from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// The group exists on other nodes. Its loss certificates stay.
+    /// Keep the loss certificates, because the group still exists on other nodes.
     Certificates,
-    /// The group was deleted.
+    /// Keep nothing, because the group was deleted from the cluster.
     Nothing,
 }
 
@@ -58,7 +58,7 @@ pub enum Kept {
 pub struct GroupStore {
     group: GroupId,
     generation: Generation,
-    /// Next unused generation. Cancelled snapshots also use up generations.
+    /// The next unused state generation. A snapshot transfer consumes a generation even if it is cancelled.
     fresh: Generation,
     base: LogBase,
     pub(super) log: Log,
@@ -143,11 +143,11 @@ impl GroupStore {
         }
     }
 
-    /// Deletes a group's log, state and hard state, even if they are damaged. Its loss certificates stay. Returns the
-    /// group as on an empty disk.
+    /// Deletes a group's log, state and hard state, even if they are damaged. Keeps its loss certificates. Returns the
+    /// group in the same state as if it were opened on an empty disk.
     pub fn reset(store: &mut Store, group: GroupId) -> Result<OpenedGroup, StorageError> {
-        // The record of the current generation may be damaged. The keys of the state still show which generations are
-        // in use.
+        // The record that stores the current generation may be damaged. Also scan the state keys for the newest
+        // generation in use.
         let current = read_generation(store, group).unwrap_or_default();
         let fresh = newest_generation(store, group)?.unwrap_or_default().max(current).next();
         let (start, end) = group_range(group);
@@ -210,7 +210,7 @@ impl GroupStore {
         self.generation
     }
 
-    /// Position before the log.
+    /// Returns the position just before the first retained log entry.
     #[must_use]
     pub fn base(&self) -> LogBase {
         self.base
@@ -301,8 +301,8 @@ impl GroupStore {
     }
 
     fn truncate(&mut self, store: &mut Store, from: Index) -> Result<(), StorageError> {
-        // Before a restart, the replica may have applied and annotated these entries. The entries that replace them get
-        // their own annotations.
+        // Delete the annotations of the truncated entries, which the replica may have applied before a restart. The
+        // replacement entries get their own annotations.
         annotations::forget(store, self.group, from, self.log.last())?;
         self.watch_backlog.truncate(from);
         self.log.truncate(store, from)

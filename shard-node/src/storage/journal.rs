@@ -128,8 +128,8 @@ pub(super) fn repair(directory: &Directory, watermark: &mut Watermark) -> Result
         let lost = match (chain.last, marks.first()) {
             (Some(last), _) => last < synced,
             (None, Some(first)) => first.number <= synced,
-            // No batch is left in the journals, so only the engine's tables can show whether synced data is missing.
-            // [`Mark::check`] compares the tables with the watermark, which is made durable before the truncation.
+            // The journals hold no batch, so they cannot show whether synced data is missing. [`Mark::check`] later
+            // compares the engine's tables with the watermark, which is synced below before the truncation.
             (None, None) => false,
         };
         if lost {
@@ -178,8 +178,8 @@ fn is_blank(bytes: &[u8]) -> bool {
     bytes.chunks(PAGE).all(|chunk| *chunk == [0; PAGE][..chunk.len()])
 }
 
-/// Returns all marks in `bytes`, including those of incomplete batches. Such a mark is still reliable, because its
-/// numbers were correct when it was written.
+/// Returns all batch marks in `bytes`, including the marks of incomplete batches. These marks are still reliable,
+/// because their numbers were correct when they were written.
 fn marks_in(bytes: &[u8], tag: u64) -> Vec<Mark> {
     let mut marks = Vec::new();
     let mut from = 0;

@@ -35,7 +35,8 @@ pub enum StateKind {
     Intent = 6,
     /// Transaction -> its record in this group.
     Transaction = 7,
-    /// Expiry time and transaction. The state machine checks the transaction's record at its expiry time.
+    /// Index of (expiry time, transaction id). At the expiry time, the state machine checks whether to remove the
+    /// transaction's record.
     TransactionDue = 8,
     /// The last backup cut of the group.
     Cut = 9,

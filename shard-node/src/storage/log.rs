@@ -51,7 +51,8 @@ impl Log {
             entries: Vec::new(),
         };
         let (start, end) = group_range(group);
-        // The end of a run is known only once the next one is found. Runs that end before the base are skipped.
+        // Hold each run back until the next run is read, because the next run's key shows where this run ends. Runs
+        // that end before the log's base are skipped.
         let mut pending: Option<(Index, Bytes)> = None;
         for record in store.range(Space::Log, &start, &end) {
             let (key, record) = record?;
@@ -195,7 +196,7 @@ struct LogLoader {
 }
 
 impl LogLoader {
-    /// Adds the next run that reaches beyond the base.
+    /// Decodes and checks the next run, and adds its entries after the log's base.
     fn take(&mut self, first: Index, record: &Bytes) -> Result<(), StorageError> {
         let due = self.before.index.next();
         // Only the first run may begin before the base.

@@ -10,10 +10,10 @@
 //! then the backend. When the backend reports a batch as done, [`Store::persisted`] drops the batch from memory,
 //! because the backend then has its data.
 //!
-//! **Applied state** is written late, because a restart can rebuild it from the log. Values that are replaced in the
-//! meantime are never written. Examples are old values of hot keys and the outcomes of finished requests. The state is
-//! written together with a change that depends on it, such as a log compaction, or when it exceeds a size limit. Only
-//! the applied index is written at once, because the log does not show which entries are committed.
+//! **Applied state** is written lazily, because a restart can rebuild it from the log. Values that are replaced before
+//! that write never reach the disk, such as old values of hot keys and the outcomes of finished requests. The store
+//! writes the state when it exceeds a size limit, or together with a change that depends on it, such as a log
+//! compaction. Only the applied index is written at once, because the log does not show which entries are committed.
 //!
 //! **Spaces.** All groups share four ordered maps, so the number of maps does not depend on the number of groups.
 //! [`GroupStore`] is one group's view of them.

@@ -33,7 +33,7 @@ const COMPACTED_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 const FLUSH_POLL: Duration = Duration::from_millis(10);
 const FLUSH_POLLS_MAX: u32 = 3000;
 
-/// Tells whether the tables of a discarded range are gone.
+/// A completion flag that is set once the engine has dropped the tables of a discarded key range.
 #[derive(Clone, Debug, Default)]
 pub struct Discarded(Arc<AtomicBool>);
 
@@ -125,8 +125,8 @@ impl Drop for Reclaimer {
 struct Worker {
     engine: Arc<Engine>,
     stopping: Arc<AtomicBool>,
-    /// Delay before a compaction. The groups of a keyspace are removed one after the other, and one compaction should
-    /// serve them all.
+    /// Delay before a compaction. The groups of a keyspace are removed one after the other, and the delay lets one
+    /// compaction cover them all.
     compact_after: Duration,
 }
 

@@ -77,8 +77,8 @@ impl Store {
         self.open.set(space, key, Some(value));
     }
 
-    /// Sets the value of a key that does not exist. If the key is deleted before the next write, the backend never sees
-    /// it.
+    /// Sets the value of a key that must not exist yet. If the key is deleted before this change is written to disk,
+    /// the backend never sees the key.
     pub fn put_new(&mut self, space: Space, key: Bytes, value: Bytes) {
         debug_assert!(
             !matches!(self.get(space, &key), Ok(Some(_))),
@@ -146,8 +146,9 @@ impl Store {
         for group in std::mem::take(&mut self.anchored) {
             batch.take_state(&mut self.open, group);
         }
-        // Move the state of more groups into the batch until the deferred state is below the limit. The excess counts
-        // towards `pending_bytes`, and there may be no later batch to write it.
+        // Move the state of more groups into the batch until the deferred state is below its limit. State above the
+        // limit counts towards `pending_bytes` and can cause requests to be rejected. There may be no later batch to
+        // write it.
         while self.is_overfull()
             && let Some(group) = self.open.largest_state()
         {
@@ -193,8 +194,8 @@ impl Store {
         }
     }
 
-    /// Marks a range of a group's state as unreachable once everything staged so far is durable. Its records must be
-    /// deleted, but only after [`Store::is_discarding`] returns false.
+    /// Schedules a key range of a group's state to be discarded once everything staged so far is durable. The caller
+    /// must still delete the records, but only after [`Store::is_discarding`] returns false.
     pub(super) fn discard(&mut self, group: GroupId, (start, end): (Bytes, Bytes)) {
         let dead_since = self.require(Durability::Synced);
         self.dead.push(DeadState {
@@ -206,7 +207,8 @@ impl Store {
         });
     }
 
-    /// Whether the deletion of a group's unreachable records must still wait.
+    /// Whether the backend has yet to finish discarding the group's old state. Until it has, the caller must not delete
+    /// that state's records.
     pub(super) fn is_discarding(&mut self, group: GroupId) -> bool {
         self.dead
             .retain(|dead| !dead.discarded.as_ref().is_some_and(Discarded::is_done));
@@ -219,7 +221,8 @@ impl Store {
             for space in Space::ALL {
                 self.put(space, marker.clone(), Bytes::new());
             }
-            // The marker must not be deferred like the state of a group.
+            // The marker's key falls under group 0. Anchor that group, so that the store writes the marker now instead
+            // of deferring it like applied state.
             self.anchor(GroupId::ZERO);
         }
         self.removed_with = Some(self.require(Durability::Written));

@@ -3,8 +3,9 @@
 //! By default nothing is kept. [`WatchBacklog::keep`] sets how many bytes to keep before the base of the log. The kept
 //! records are stored only on disk.
 //!
-//! While entries are appended, the backlog sets marks that record the total bytes up to an index. The backlog can
-//! therefore drop records without reading them. Each compaction drops a bounded number of entries.
+//! While entries are appended, the backlog periodically records a mark: an index and the total bytes appended up to it.
+//! The backlog can therefore choose which records to drop without reading them. Each compaction drops a bounded number
+//! of entries.
 
 use fulcrum_types::{Entry, Index};
 use std::collections::VecDeque;

@@ -18,7 +18,7 @@ pub(super) struct Watermark {
 }
 
 impl Watermark {
-    /// Opens or creates the file. A new file says that nothing is known to be synced.
+    /// Opens or creates the watermark file. A new file holds 0, which means that no batch is known to be synced.
     pub(super) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
         let tag = directory.tag();

@@ -1,10 +1,10 @@
 //! Traces of requests and log entries on this node.
 //!
-//! The node and the replication cores know nothing about traces. The event loop looks up the log position of each
-//! traced request. This module combines that position with the times that the event loop and the effect runner observe:
-//! accepted, proposed, durable, sent, acknowledged and answered. [`requests`] does this for requests from clients, and
-//! [`entries`] for log entries from a primary. Without traced requests, each step only checks that the tables are
-//! empty.
+//! The node and the replication cores contain no tracing code. The event loop looks up the log position of each traced
+//! request. This module combines that position with the times at which the request was accepted, proposed, made
+//! durable, sent, acknowledged and answered. The event loop and the effect runner supply these times. [`requests`]
+//! traces requests from clients, and [`entries`] traces log entries from a primary. Without traced requests, each step
+//! only checks that the tables are empty.
 //!
 //! Not traced: elections, snapshots, and the node's own requests about transactions in doubt.
 

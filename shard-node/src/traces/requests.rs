@@ -49,8 +49,8 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct RequestSpans {
     followed: HashMap<RequestId, Followed>,
-    /// Traced log entries by position. If the response does not wait for all backups, the entry stays here until they
-    /// have acknowledged it.
+    /// Traced log entries by group and index. If the response is sent before all backups have acknowledged an entry,
+    /// the entry stays here until they have.
     places: BTreeMap<(GroupId, Index), TracedWrite>,
     /// Number of event loop iterations so far.
     iteration: u64,

@@ -62,7 +62,8 @@ pub(super) async fn run(
     }
 }
 
-/// Waits until the cluster map has the peer's address. Returns `None` if the map is no longer updated.
+/// Waits until the cluster map has the peer's address. Returns `None` if the channel that delivers map updates is
+/// closed.
 async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) -> Option<String> {
     let is_known = |map: &Arc<ClusterMap>| map.address(peer).is_some();
     // A group configuration can name a peer before the cluster map with that peer's address arrives.

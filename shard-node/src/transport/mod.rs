@@ -5,10 +5,10 @@
 //! travel in as few batches as possible. Any message may be lost. That is safe, because the replication protocol
 //! retransmits.
 //!
-//! **Protocol.** The sender opens `Peer.Link` and introduces itself with its cluster, its node id, the expected
-//! receiver and its boot id. A receiver with another cluster or node id rejects the stream. An address that now belongs
-//! to another node therefore does no harm. Keep-alive pings detect a peer that disappears. The sender then reconnects
-//! to the address in its current cluster map, with increasing delays.
+//! **Protocol.** The sender opens `Peer.Link` and first sends its cluster id, its node id, the expected receiver and
+//! its boot id. A receiver with another cluster id or node id rejects the stream, so messages cannot reach a different
+//! node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then reconnects to
+//! the address in its current cluster map, with increasing delays.
 //!
 //! Before the sender introduces itself, `fulcrum_common::tls` checks its certificate.
 

@@ -210,7 +210,7 @@ mod tests {
         let depth = queue.depth();
         assert_eq!((depth.messages, depth.dropped), (1, 3));
         assert_eq!(queue.state().messages[0].group, 4);
-        // A message above the limit is kept, because it could never be sent otherwise.
+        // The queue keeps a single message that exceeds its byte limit. Otherwise such a message could never be sent.
         queue.push(message(5, 1000));
         assert_eq!(queue.depth().messages, 1);
     }

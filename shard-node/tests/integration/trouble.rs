@@ -33,8 +33,8 @@ impl Clock for ConnectionProbe {
     }
 }
 
-/// Opening the node's data can be slow. A client that connected in the meantime would wait, although another replica
-/// could answer.
+/// A node must not accept connections while it opens its data, which can be slow. A client that connected would have to
+/// wait, although another replica could answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_accepts_no_connections_before_its_data_is_open() {
     let mut cluster = Cluster::start(2).await;
@@ -108,7 +108,7 @@ async fn each_failed_start_has_its_own_error() {
         "{error}"
     );
 
-    // The failed starts did no damage.
+    // The node must still start normally after the failed starts.
     cluster.start_node(1).await;
 }
 
@@ -206,7 +206,8 @@ async fn a_link_from_a_previous_incarnation_is_closed() {
         });
         peer.link(batches).await
     });
-    // One incarnation may open several links. The first link is closed only after a newer incarnation has connected.
+    // A second link from the same incarnation (boot id 5) must leave the first link open. Only a link from a newer
+    // incarnation (boot id 6) closes it.
     for boot in [5, 6] {
         early.send(PeerBatch::default()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -47,7 +47,7 @@ struct Options {
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
     keys: u64,
-    /// Replication mode of the keyspaces: sync, raft or paxos. The scenario modes compares them.
+    /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `modes` compares them.
     #[arg(long, default_value = "sync")]
     mode: Mode,
     /// Print the result as JSON.
@@ -70,7 +70,7 @@ struct Plan {
 }
 
 const SCENARIOS: [&str; 6] = ["get", "put", "txn", "million", "failover", "modes"];
-/// Runs only if named: it has no requirement, and its five clusters take long to start.
+/// The scenario that runs only if requested by name. It has no required ratio, and its five clusters are slow to start.
 const IF_NAMED: &str = "traces";
 
 fn main() -> Result<ExitCode> {

@@ -108,7 +108,7 @@ fn rows(rounds: &Rounds) -> Vec<Row> {
     rows
 }
 
-/// Returns a measured value of a variant for each round, relative to the first variant.
+/// Returns, for each round, the ratio of a variant's measured value to that of the first variant.
 fn compared(rounds: &Rounds, load: usize, variant: usize, figure: fn(&Load) -> f64) -> Vec<f64> {
     let ratios = rounds
         .iter()
@@ -126,7 +126,7 @@ fn detail(rounds: &Rounds, load: usize, variant: usize) -> String {
         let (load, spans) = &round[load][variant];
         *spans as f64 / load.answered.max(1) as f64
     });
-    // There is no latency for pipelined requests.
+    // Latency is not measured for pipelined requests.
     let latency = match each(|load| load.p99_us) {
         0.0 => String::new(),
         p99_us => format!(

@@ -1,5 +1,5 @@
-# Additional chart values for `cargo xtask chaos --backend kind`. They place each member of a component on another machine,
-# enable failpoints, and allow clients outside the cluster. Do not use them for a release with valuable data.
+# Additional chart values for `cargo xtask chaos --backend kind`. They place the pods of a component on different
+# machines, enable failpoints, and allow clients outside the cluster. Do not use them for a release with valuable data.
 shardNode:
   replicas: 3
   spread: hard

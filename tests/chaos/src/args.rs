@@ -23,8 +23,8 @@ Examples:
   cargo xtask chaos --backend kind --nodes 3 --scenario machine-pause  in the pods of an installed Helm release
 
 As root, the tool gives each member its own network namespace. Otherwise, all members run on loopback, and proxies between
-them block links. Reports are in target/chaos: report.md, report.json, and a directory in failed/ for every failed run. It
-contains the logs, the histories and the command that repeats the run. See docs/chaos.md.
+them block links. Reports are in target/chaos: report.md, report.json, and a directory in failed/ for every failed run.
+That directory contains the logs, the histories and the command that repeats the run. See docs/chaos.md.
 
 --backend docker needs a Docker engine on this machine, compose, the images of `cargo xtask image` and `cargo xtask compose
 images`, and root to block links. Its reports are in target/chaos/docker. The tool skips scenarios that a backend does not
@@ -61,7 +61,7 @@ pub struct Options {
     /// Name of the Helm release, for `--backend kind`
     #[arg(long, value_name = "NAME", default_value = "fulcrum")]
     pub release_name: String,
-    /// How members are connected
+    /// How the members of the cluster are connected
     #[arg(long, value_enum, default_value_t = LinksChoice::Auto)]
     pub links: LinksChoice,
     /// Number of shard-nodes
@@ -140,7 +140,7 @@ impl BackendKind {
     }
 }
 
-/// How members are connected.
+/// How the members of the cluster are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LinksChoice {
     /// Network namespaces if possible and suitable for the scenario, otherwise proxies
@@ -152,7 +152,7 @@ pub enum LinksChoice {
 }
 
 impl Options {
-    /// Directory for the clusters of this backend. Each backend has its own.
+    /// Directory for the clusters of this backend. Each backend has its own directory.
     #[must_use]
     pub fn folder(&self) -> PathBuf {
         match self.backend {
@@ -162,7 +162,7 @@ impl Options {
         }
     }
 
-    /// Directory for the reports. Each mode has its own.
+    /// Directory for the reports. Each replication mode has its own directory.
     #[must_use]
     pub fn reports(&self) -> PathBuf {
         match self.mode {

@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// Waits until all replicas of these keyspaces are in sync and have applied the same entries. If `extents` is true,
-    /// every loss certificate must also state the full extent of its loss.
+    /// also waits until every loss certificate states exactly which entries were lost.
     ///
     /// # Errors
     /// The cluster is not healthy after `within`. The error names the first problem.

@@ -48,7 +48,8 @@ fn begin(options: &Options) -> Result<u8> {
     })
 }
 
-/// Enters the isolated namespaces if possible. When this function returns, the process can start members.
+/// Re-executes the chaos tool in isolated Linux namespaces if possible. Returns how cluster members will be connected.
+/// Members may be started only after this call.
 fn enclose(options: &Options) -> Result<Links> {
     if enclosure::is_inside() {
         return Ok(Links::Namespaces);

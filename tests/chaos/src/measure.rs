@@ -82,7 +82,7 @@ pub struct Measurements {
     /// Time from a fault to the first acknowledged write, in milliseconds. Has one entry for each group whose primary
     /// the fault took out of service.
     pub first_acks_ms: Vec<u64>,
-    /// Groups without any acknowledged write after a fault.
+    /// Groups that never acknowledged a write again after a fault.
     pub never_again: Vec<u64>,
     /// Longest time that any one group went without an acknowledged write, in milliseconds.
     pub longest_pause_ms: u64,
@@ -133,7 +133,7 @@ pub fn measure(samples: &[Sample], injected: &[InjectedFault], from: u64, to: u6
         };
         share.add(sample.error.is_none());
     }
-    // Skip groups that have no probes, such as those of the bank.
+    // Skip groups without probe clients, such as the groups of the bank keyspace. They have no samples to measure.
     let sampled_groups: BTreeSet<GroupId> = samples.iter().map(|sample| sample.group).collect();
     for injected in injected.iter().filter(|injected| injected.fault.replaces()) {
         for group in injected.led.intersection(&sampled_groups) {

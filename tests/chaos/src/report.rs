@@ -53,7 +53,7 @@ pub struct Summary {
     pub availability: Availability,
     /// Number of violated or undecided checks.
     pub violations: usize,
-    /// Number of missed requirements.
+    /// Number of scenario requirements that the runs did not meet.
     pub missed: usize,
     /// Number of acknowledged writes lost in keyspaces other than `async` ones.
     pub lost_sync: usize,

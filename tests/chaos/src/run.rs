@@ -24,7 +24,7 @@ const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
 const STATEMENTS: u64 = 2;
 const APPENDERS: u64 = 3;
-/// Lowest number of the clients that use only the first router. All other clients have lower numbers.
+/// First client number for the clients that connect only to the first router. All other clients have lower numbers.
 const FIRST_ROUTER_CLIENTS: u64 = 100;
 /// Minimum number of operations per run. The load continues until it reaches this number, because a short history
 /// proves little.
@@ -200,7 +200,8 @@ pub async fn run(
     }
     checks.push(listed);
 
-    // Exclude the operations of the setup.
+    // Exclude the reads that the setup made before the load started. The setup's writes were already removed from the
+    // samples.
     let samples: Vec<_> = records
         .samples
         .iter()
@@ -536,8 +537,8 @@ fn missed_first_ack(measured: &Measurements, bar: Duration) -> Option<String> {
     (*worst > limit).then(|| format!("first acknowledged write after {worst} ms, limit {limit} ms"))
 }
 
-/// Checks that `raft` groups acknowledge nothing while the links are blocked, and recover within 5 s afterwards.
-/// Returns the missed requirement, if any.
+/// Checks that `raft` groups acknowledge no write while the links are blocked, and recover within 5 s afterwards.
+/// Returns a description of the unmet requirement, if any.
 fn missed_stall(measured: &Measurements) -> Option<String> {
     let early = measured
         .first_acks_ms

@@ -1,7 +1,7 @@
 //! The scenarios: which faults they inject and when, and what they require in addition to the general checks.
 //!
 //! The seed determines the planned faults and their times, which vary slightly between seeds. It does not determine the
-//! scheduling of processes and threads. A repeated run usually finds the same problem.
+//! scheduling of processes and threads. Repeating a run with the same seed usually reproduces a failure.
 
 mod plans;
 
@@ -17,13 +17,13 @@ use std::time::Duration;
 /// A planned fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// When to inject it, from the start of the load.
+    /// When to inject the fault, measured from the start of the load.
     pub at: Duration,
     /// The fault.
     pub fault: Fault,
     /// The cluster members into which the fault is injected.
     pub target: FaultTarget,
-    /// How long it lasts. `None` means until the end of the load.
+    /// How long the fault lasts. `None` means until the end of the load.
     pub lasts: Option<Duration>,
 }
 
@@ -66,7 +66,7 @@ pub struct Scenario {
     /// Requirements that every run must meet.
     pub bars: Requirements,
     plan: fn(&mut Rng, &PlanParameters) -> Plan,
-    /// Whether disks are lost. Loss certificates may then have an unknown extent.
+    /// Whether the scenario destroys disks. Loss certificates may then be unable to state which entries were lost.
     pub loses_disks: bool,
     /// Whether the scenario applies only to `raft` and `paxos` keyspaces.
     pub needs_votes: bool,
@@ -146,7 +146,8 @@ pub const ALL: &[Scenario] = &[
         "partition-peers",
         "a primary is partitioned from the other nodes, but not from etcd and the routers",
         PARTITION,
-        // An `async` primary can continue until its lease expires, so there is no exact start time for `first_ack`.
+        // This scenario sets no `first_ack` limit. An `async` primary keeps serving until its lease expires, so the
+        // outage has no exact start time.
         Requirements {
             pause: Some(ms(5_000)),
             ..NONE

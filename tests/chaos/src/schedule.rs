@@ -9,7 +9,8 @@ use fulcrum_cli::workload::Rng;
 use std::time::Duration;
 
 const FIRST_AT: u64 = 800;
-/// Time in milliseconds without new faults at the end, so that the load also covers the recovery.
+/// Length of the final period of a schedule in which no new fault starts, in milliseconds. It lets the load cover the
+/// recovery too.
 const CALM: u64 = 3_000;
 
 /// Creates a schedule for a load of this duration.

@@ -119,7 +119,7 @@ mod tests {
     use crate::scenario::ALL;
     use clap::Parser;
 
-    /// Each backend either supports a scenario or gives a reason that matches its abilities.
+    /// If a backend skips a scenario, its reason must name a fault type that the scenario needs.
     #[test]
     fn every_backend_supports_a_scenario_or_gives_the_reason() {
         let skipped = |site: &Site, flags: &[&str]| -> Vec<&'static str> {

@@ -17,7 +17,7 @@ pub trait Script {
     fn run(&mut self, command: &str) -> Result<Vec<String>, String>;
 }
 
-/// The golden scripts of a core: every `testscripts/*.txt` of its crate.
+/// The golden test scripts of a protocol core: all `testscripts/*.txt` files of its crate.
 #[derive(Debug)]
 pub struct Stories {
     paths: Vec<PathBuf>,
@@ -69,8 +69,8 @@ impl Stories {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
-    /// Returns the names of the scripts whose output changes with a faulty core. A failed assertion in the core also
-    /// counts.
+    /// Runs all scripts against a core with a planted bug. Returns the names of the scripts that detect the bug, by
+    /// different output or by a panic.
     pub fn changed_by<S: Script>(&self, script: impl Fn() -> S) -> Vec<&str> {
         let differs = |path: &&PathBuf| {
             let expected = read(path);

@@ -1,6 +1,6 @@
 //! Test support for protocol cores: [golden scripts](golden) and [random numbers](Rng) from a seed.
 //!
-//! This crate does not depend on any core, because the cores have it as a dev-dependency.
+//! This crate does not depend on any protocol core, because the cores use this crate as a dev-dependency.
 
 pub mod golden;
 mod rng;

@@ -53,7 +53,8 @@ function client(service, address = ROUTERS[0], options = {}, credentials = grpc.
 }
 
 /** Returns an address for several routers. With `ROUND_ROBIN`, the client distributes calls over them and skips those that do
- * not respond. The options set an authority, because grpc-js would use the whole list, which servers reject. */
+ * not respond. The options set `:authority`. Otherwise, grpc-js sends the whole list as `:authority`, which servers
+ * reject. */
 const balanced = (addresses) => `ipv4:${addresses.join(',')}`;
 const ROUND_ROBIN = {
   'grpc.service_config': JSON.stringify({ loadBalancingConfig: [{ round_robin: {} }] }),

@@ -50,7 +50,7 @@ test('compare-and-set: a condition that does not hold is an outcome', async () =
 test('time to live: a value expires', async () => {
   await ask(kv, 'Put', put(SYNC, '{ttl}brief', 'v', { ttl_ms: 600 }));
   assert.notEqual((await ask(kv, 'Get', get(SYNC, '{ttl}brief'))).value, null);
-  // The group has no writes meanwhile, so its primary must advance the time.
+  // The group receives no writes during the wait, so its primary must advance replicated time without them.
   await until(async () => (await ask(kv, 'Get', get(SYNC, '{ttl}brief'))).value === null, 5000);
 });
 

@@ -5,7 +5,7 @@
 module.exports = async function* reporter(events) {
   for await (const { type, data } of events) {
     if (type !== 'test:pass' && type !== 'test:fail') continue;
-    // Events of a whole file have no feature. A failed one is reported, because the file may not have loaded.
+    // An event for a whole file has no feature. Report it if it is a failure, because the file may have failed to load.
     const colon = data.name.indexOf(': ');
     if (colon < 0 && type === 'test:pass') continue;
     const feature = colon < 0 ? 'loading' : data.name.slice(0, colon);

@@ -33,7 +33,7 @@ async function until(holds, within = 20000) {
   }
 }
 
-/** Creates a keyspace and waits until every group has a primary. Each test file has its own. */
+/** Creates a keyspace and waits until every group has a primary. Each test file has its own keyspace. */
 async function keyspace(name, spec) {
   const admin = client('Admin');
   await ask(admin, 'CreateKeyspace', { name, spec });
@@ -89,7 +89,7 @@ function merged(token, receipt) {
 }
 
 /** Converts a received watch token so that it can be sent. protobufjs decodes 64-bit map keys to strings of eight characters,
- * which it cannot encode again. They must be decimal numbers. */
+ * which it cannot encode again. The keys must be decimal numbers. */
 function sendable(token) {
   const groups = Object.entries(token.groups).map(([key, seen]) => [protobuf.util.longFromHash(key, true).toString(), seen]);
   return { ...token, groups: Object.fromEntries(groups) };

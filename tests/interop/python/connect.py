@@ -22,8 +22,8 @@ def channel(address=None, options=(), compression=None):
 def balanced(addresses, options=()):
     """Creates a channel that distributes calls over several routers and skips those that do not respond.
 
-    By default, grpcio uses the list of addresses as the authority. Its commas are invalid there, so servers reject every
-    stream. The channel therefore sets an authority.
+    By default, grpcio uses the list of addresses as `:authority`. Commas are invalid in that header, so servers reject
+    every stream. The channel therefore sets `:authority` itself.
     """
     service_config = '{"loadBalancingConfig": [{"round_robin": {}}]}'
     options = [("grpc.service_config", service_config), ("grpc.default_authority", "fulcrum"), *options]

@@ -1,4 +1,4 @@
-"""Decodes the details of an error with the standard library for them."""
+"""Decodes the details of an error with gRPC's own library, grpcio-status."""
 
 from fulcrum.v1 import types_pb2
 from grpc_status import rpc_status

@@ -50,7 +50,7 @@ def test_shard_nodes_are_serving(address):
 
 @feature("reflection")
 def test_only_served_services_are_listed(channel):
-    # This library uses the older version of the protocol, like many tools.
+    # This library uses the older version of the reflection protocol (v1alpha), like many tools.
     served = set(ProtoReflectionDescriptorDatabase(channel).get_services())
     assert {"fulcrum.v1.Kv", "fulcrum.v1.Transactions", "fulcrum.v1.Admin", "grpc.health.v1.Health"} <= served
     assert not any(name.startswith("fulcrum.internal") for name in served), "internal services must not be listed"

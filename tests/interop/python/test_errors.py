@@ -105,7 +105,7 @@ def test_the_channel_works_after_a_cancelled_call(kv, sync):
 
 @feature("cancellation")
 def test_the_router_releases_cancelled_watches(kv, sync):
-    # Opens the maximum number of watches several times. It fails if the router did not release all of them.
+    # Opens and cancels 40 watches three times. The router must still accept a new watch afterwards.
     for _ in range(3):
         watches = [kv.Watch(kv_pb2.WatchRequest(keyspace=sync, key=b"freed")) for _ in range(40)]
         for watch in watches:
@@ -144,7 +144,7 @@ def test_a_compressed_request_is_rejected_and_not_applied(kv, sync):
 
 @feature("compression")
 def test_responses_are_not_compressed(channel, sync):
-    # grpcio always sends that it accepts gzip and deflate.
+    # grpcio always announces that it accepts gzip and deflate.
     answered = kv_pb2_grpc.KvStub(channel).Get.with_call(get(sync, b"k"))
     headers = dict(answered[1].initial_metadata())
     assert headers.get("grpc-encoding", "identity") == "identity"

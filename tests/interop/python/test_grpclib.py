@@ -179,7 +179,7 @@ async def test_a_watch_resumes_from_a_token(channel):
 @feature("cancellation")
 @over_a_channel
 async def test_cancelled_watches_release_their_streams(channel):
-    """Opens more watches, one after the other, than a connection can have streams."""
+    """Opens watches one after the other, until their total exceeds a connection's stream limit."""
     kv = kv_grpc.KvStub(channel)
     for _ in range(400):
         async with kv.Watch.open() as stream:
@@ -237,6 +237,6 @@ def test_only_a_valid_certificate_and_token_are_accepted():
     with pytest.raises(GRPCError) as refused:
         asyncio.run(keyspaces(certs, {}))
     assert refused.value.status == Status.UNAUTHENTICATED
-    # The client receives an alert or a closed connection. With TLS 1.3, it may have sent its request before.
+    # The client sees a TLS alert or a closed connection. With TLS 1.3, it may already have sent its request by then.
     with pytest.raises((OSError, StreamTerminatedError)):
         asyncio.run(keyspaces(strangers, root))

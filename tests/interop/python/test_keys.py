@@ -84,7 +84,7 @@ def test_a_value_expires(kv, sync):
     assert -1000 < ahead < 2000, "milliseconds since the Unix epoch"
 
     def gone():
-        # The group has no writes meanwhile, so its primary must advance the time.
+        # The group receives no writes during the wait, so its primary must advance replicated time without them.
         return not kv.Get(get(sync, b"{ttl}brief")).HasField("value")
 
     assert not gone(), "the value must not expire early"

@@ -96,7 +96,7 @@ class Watching:
         try:
             for message in self.call:
                 self.current.extend(row.key for row in message.current)
-                # Updates the token only after the changes before it.
+                # Stores the changes before it updates the token, so that the token is never ahead of them.
                 for change in message.changes:
                     self.changes.put(change)
                 self.token.groups[message.group].CopyFrom(message.position)
@@ -120,7 +120,7 @@ def test_a_watch_reports_new_changes(kv, sync):
     assert watching.next().WhichOneof("kind") == "deleted"
     kv.Put(put(sync, b"{seen}/b", b"1", ttl_ms=200))
     assert watching.next().WhichOneof("kind") == "put"
-    # The group has no writes meanwhile, so its primary must advance the time.
+    # The group receives no writes during the wait, so its primary must advance replicated time without them.
     expired = watching.next()
     assert (expired.key, expired.WhichOneof("kind")) == (b"{seen}/b", "expired")
     watching.call.cancel()

@@ -71,8 +71,8 @@ tools() {
     )
 }
 
-# Replaces the reflect2 of Kubernetes 1.20. The old version reads internal tables of the Go runtime, whose layout has
-# changed.
+# Replaces the Go package reflect2 in Kubernetes 1.20. Its old version reads internal tables of the Go runtime, whose
+# layout has changed.
 newer_reflect2() {
     local to=$tree/vendor/github.com/modern-go/reflect2
     [ -e "$to/.newer" ] && return

@@ -1,7 +1,7 @@
 """Steps on a release with encryption and tokens: rejected calls, the audit log, Prometheus, upgrades and a new certificate.
 
-`fulcrum cert dev` creates the certificates. They and the tokens are stored in a folder beside the kubeconfig, so that
-later runs with --only find them.
+`fulcrum cert dev` creates the certificates. The certificates and tokens are stored in a folder beside the kubeconfig,
+so that later runs with --only find them.
 
 Prometheus runs on this machine. Its configuration is derived from the chart's ServiceMonitor, as the Prometheus operator
 does it. Debian's Prometheus has no service discovery for Kubernetes, so a file lists all endpoints with the same labels.
@@ -307,7 +307,7 @@ def renew(at):
 
 @step
 def new_certificate(test):
-    """Checks that all processes use a new certificate in the secret without a restart."""
+    """Checks that all processes load a new certificate from the secret without a restart."""
     encrypted(test)
     test.settled()
     ours = [pod for component in OURS for pod in pods(component)]

@@ -147,7 +147,7 @@ class Test:
         self.values["image"]["repository"], self.values["image"]["tag"] = image.rsplit(":", 1)
 
     def routers(self):
-        """Returns the routers' port on all nodes, so that any node can fail."""
+        """Returns the routers' node port address on every node, so that clients survive the failure of any node."""
         port = get("service", "fulcrum-router")["spec"]["ports"][0]["nodePort"]
         nodes = json.loads(run(["kubectl", "get", "nodes", "-o", "json"]))["items"]
         return ",".join(f"{node['status']['addresses'][0]['address']}:{port}" for node in nodes)

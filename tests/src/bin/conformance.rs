@@ -1,5 +1,5 @@
-//! Checks the replication modes for their properties and prints the matrix. Exits with 1 if a cell fails.
-//! `cargo xtask conformance` calls this program.
+//! Checks each replication mode against each property and prints the results as a matrix. Exits with 1 if a check
+//! fails. `cargo xtask conformance` calls this program.
 
 use clap::{Parser, ValueEnum};
 use fulcrum_tests::conformance::properties::{Cell, MODES, check};
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Returns whether no cell has failed.
+/// Prints the matrix. Returns `true` if no check failed.
 fn print_matrix(arguments: &Arguments) -> bool {
     quiet_panics();
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
@@ -81,7 +81,8 @@ fn print_matrix(arguments: &Arguments) -> bool {
     failed == 0
 }
 
-/// Returns whether the scenario could run to its end, and has shown its anomaly where it must.
+/// Runs and prints a scenario. Returns `true` if it ran to its end and showed its anomaly in exactly the expected
+/// modes.
 fn print_scenario(scenario: &Scenario, arguments: &Arguments) -> bool {
     let modes: Vec<Mode> = match arguments.mode {
         Some(mode) => vec![mode],

@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs seeds until one finds the bug. Returns its report and the number of seeds.
+/// Runs seeds until one finds the bug. Returns the report of that seed and the number of seeds that were run.
 fn hunt(bug: PlantedBug, arguments: &Arguments, threads: usize) -> (Option<SeedReport>, u64) {
     let known = KNOWN
         .lines()

@@ -25,8 +25,8 @@ struct Arguments {
     /// Print the plan and the trace
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Run only keyspaces in this mode: `sync`, `async`, `raft` or `paxos`. With --transactions, `raft` and `paxos`
-    /// keyspaces can have one in another mode beside them
+    /// Run only keyspaces in this mode: `sync`, `async`, `raft` or `paxos`. With --transactions and `raft` or `paxos`,
+    /// a run can also have a keyspace in another mode
     #[arg(long)]
     mode: Option<Mode>,
     /// Kinds of faults: mixed, calm, swarm, network, crash, metadata, hand-over, beyond-bound

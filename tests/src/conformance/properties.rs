@@ -24,11 +24,11 @@ const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
 /// How a promised property is checked.
 enum Proof {
-    /// The simulation checks whose names start with one of these prefixes.
+    /// The property is verified by the simulation's checks whose names start with one of these prefixes.
     Checkers(&'static [&'static str]),
     /// As [`Proof::Checkers`], in the simulation with transactions.
     TransactionCheckers(&'static [&'static str]),
-    /// The scenario with this id.
+    /// The property is verified by running the scenario with this id.
     Scenario(&'static str),
     /// No mode promises the property.
     None,
@@ -224,8 +224,8 @@ impl Simulation {
         results
     }
 
-    /// Returns the matrix cell for the property that `checks` verify. A failure that matches no property fails every
-    /// property, because the run ended before its other checks.
+    /// Returns the matrix cell for the property that `checks` verify. A simulation failure that belongs to no property
+    /// counts against every property, because it ended the run before the other checks ran.
     fn cell(&self, checks: &[&str]) -> Cell {
         fn is_of(checks: &[&str], failure: &RunFailure) -> bool {
             checks.iter().any(|check| failure.property.starts_with(*check))
@@ -255,7 +255,7 @@ fn replay(id: &str, mode: Mode, seed: u64) -> String {
     format!("repeat: cargo xtask conformance --scenario {id} --mode {mode} --seed {seed}")
 }
 
-/// Plays a scenario in a mode that does not promise the property.
+/// Runs a scenario in a mode that does not promise the property. The scenario must produce its anomaly.
 fn shows_anomaly(id: &'static str, mode: Mode) -> Cell {
     let seed = 1;
     match scenario(id).play(mode, seed).outcome {
@@ -265,7 +265,7 @@ fn shows_anomaly(id: &'static str, mode: Mode) -> Cell {
     }
 }
 
-/// Plays a scenario with every seed in a mode that promises the property.
+/// Runs a scenario with every seed in a mode that promises the property. No run may produce the anomaly.
 fn shows_no_anomaly(id: &'static str, mode: Mode, seeds: &[u64], threads: usize) -> Cell {
     let mut first = None;
     let one = |seed| (seed, scenario(id).play(mode, seed).outcome);

@@ -6,7 +6,8 @@ use fulcrum_replication::Status;
 use fulcrum_types::{BootId, ConfigVersion, Epoch, GroupId, NodeId, Role};
 use std::collections::BTreeMap;
 
-/// The observations so far.
+/// Checks that each epoch has one primary and that durable epochs and configuration versions never decrease. Stores the
+/// values observed so far.
 #[derive(Debug, Default)]
 pub struct Primaries {
     led: BTreeMap<(GroupId, Epoch), (NodeId, BootId)>,
@@ -53,7 +54,8 @@ impl Primaries {
         Ok(())
     }
 
-    /// Forgets a node that lost its disk, because its epochs and versions may start again.
+    /// Clears the recorded epochs and configuration versions of a node that lost its disk, because the node may now
+    /// report lower ones.
     pub fn forget(&mut self, node: NodeId) {
         self.newest.retain(|(_, n), _| *n != node);
     }

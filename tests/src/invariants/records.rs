@@ -7,7 +7,7 @@
 use fulcrum_types::{Fingerprint, GroupId, Index, NodeId, TransactionId, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time after which a transaction is no longer checked, in nanoseconds.
+/// How long after its start a transaction is still checked, in nanoseconds.
 const LOOKED_AT: u64 = 8_000_000_000;
 
 /// The observations of one transaction.
@@ -80,8 +80,8 @@ impl Records {
         if !known.verdicts.get(&group).is_some_and(commits) {
             return Ok(());
         }
-        // A participant deletes its record after 30 s. A participant without a verdict therefore passes if it was seen
-        // with the transaction prepared and no longer holds the prepare.
+        // A participant deletes its transaction record after 30 s, so the checker may never see its verdict. Such a
+        // participant counts as resolved if it had the transaction prepared earlier and no longer does.
         let holds = |other: &GroupId| {
             self.newest
                 .get(other)

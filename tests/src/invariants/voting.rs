@@ -11,7 +11,8 @@ use fulcrum_replication::Status;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Index, Member, NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The observations so far.
+/// Checks the voting rules of `raft` and `paxos` groups. Stores the votes, configurations and primaries observed so
+/// far.
 #[derive(Debug, Default)]
 pub struct Voting {
     /// The candidate for which a replica voted.
@@ -32,7 +33,8 @@ struct PrimaryObservation {
     inherited: Index,
     /// End of the log.
     last: Index,
-    /// End of the log before the last change of the voters. The no-op of the change is a later entry.
+    /// The last log index before the most recent change of voters. The no-op entry that follows that change has a
+    /// higher index.
     before_change: Index,
 }
 
@@ -135,7 +137,7 @@ impl Voting {
         let changes = before.map_or(0, |(_, voters)| differences(voters, &content.1));
         self.configurations.insert((group, version), content);
         if version == ConfigVersion::first_of(epoch) {
-            // The metadata store decides which replica begins the first epoch.
+            // Epoch 1 does not count as an election, because the metadata store chooses its primary.
             return Ok((epoch > Epoch(1)).then_some(ELECTION));
         }
         match changes {

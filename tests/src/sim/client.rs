@@ -23,7 +23,7 @@ use std::time::Duration;
 pub struct Process {
     /// The client id in idempotency keys.
     pub id: ClientId,
-    /// The time at which a server issued the client id.
+    /// The time at which a server issued the client id, in wall-clock milliseconds.
     pub issued_at_ms: u64,
     /// Offset by which the issue time of new client ids is ahead of true time.
     pub ids_ahead_ms: u64,
@@ -107,9 +107,9 @@ pub struct Attempt {
 /// What a response reveals about the operation's log position.
 enum ResponsePosition {
     Nothing,
-    /// The operation's own receipt.
+    /// The response contains the receipt of the operation itself.
     Receipt(Facts),
-    /// The position of a write, from a lookup.
+    /// The response to an outcome lookup gives the group and log position of the write.
     Where(GroupId, LogPosition),
 }
 
@@ -145,9 +145,9 @@ impl Tally {
     }
 }
 
-/// One session.
+/// A simulated client session that runs one operation at a time.
 pub struct Lane {
-    /// Index of its process.
+    /// Index of the client process that owns this session.
     pub process: usize,
     /// The outcomes of its operations.
     pub tally: Tally,
@@ -187,7 +187,7 @@ impl NameGenerator {
 }
 
 impl Lane {
-    /// Creates the lane with this number.
+    /// Creates a simulated client session (a lane) with the given number.
     #[must_use]
     pub fn new(number: u64, process: usize, rng: Rng) -> Self {
         let mut names = NameGenerator {
@@ -262,8 +262,8 @@ impl Lane {
             let new = ValueId::of(&value);
             (Mutation::Put { value, ttl: None }, Some(new))
         };
-        // Processes without idempotency keys write unconditionally. The outcome of their conditional writes could stay
-        // unknown, and the checker cannot decide histories with many such writes.
+        // Clients without idempotency keys make only unconditional writes. The outcome of a conditional write could
+        // stay unknown, and the checker cannot decide histories with many such writes.
         let (condition, call) = match new {
             Some(new) if !careful => (Condition::None, Call::Put(new)),
             new => self.conditional(&key, new),
@@ -524,8 +524,8 @@ impl Lane {
         };
         let write = matches!(open.operation, Operation::Write(_));
         let unsafe_to_repeat = write && open.ambiguous && open.key.is_none();
-        // The lane retries a write with an unknown outcome for another 30 s. Fewer unknown outcomes let the checker
-        // decide more histories.
+        // Retry a write with an unknown outcome for up to 30 s past its deadline. Fewer unknown outcomes let the
+        // checker reach a verdict on more histories.
         let until = if write && open.ambiguous {
             open.until + 30 * SEC
         } else {

@@ -56,8 +56,8 @@ impl World {
         let configuration = self.newest_configuration(group);
         let led = configuration.primary.and_then(|node| self.status(group, node));
         let ready = led.is_some_and(|s| s.role == Role::Primary && s.ready && s.version == configuration.version);
-        // In a voting group, the last change of voters survives a failure of the primary only if the other voters know
-        // the change.
+        // A voting group counts as settled only if all replicas know its latest configuration. Otherwise a failure of
+        // the primary could undo the last change of voters.
         let mut replicas = configuration
             .replicas
             .iter()
@@ -241,7 +241,8 @@ impl World {
 }
 
 impl Host {
-    /// Returns whether the requests of incarnation `boot` must be dropped because its disk was lost.
+    /// Returns whether the node lost its disk during or after incarnation `boot`. That incarnation's requests to the
+    /// metadata store must then be dropped.
     #[must_use]
     pub fn is_void(&self, boot: fulcrum_types::BootId) -> bool {
         self.wiped_in.is_some_and(|last| boot <= last)

@@ -1,8 +1,9 @@
 //! Coalesced writes. Like a router, the simulation combines several writes of a group into one request.
 //!
-//! A router combines the writes of one client. Here, the writes come from different clients, which is a harder test for
-//! the node. If the node rejects the coalesced request, the simulation resends the writes separately whenever a router
-//! would. Only some plans coalesce writes, so that the regression seeds still reproduce their bugs.
+//! A real router combines only the writes of one client. The simulation combines writes from different clients, which
+//! is a harder test for the node. If the node rejects the coalesced request, the simulation resends the writes
+//! separately in the same cases as a router. Only some seeds enable coalescing, so that the regression seeds still
+//! reproduce their bugs.
 
 use super::host::Caller;
 use super::time::MS;
@@ -23,13 +24,14 @@ type GatheredWrite = (Caller, GroupRequest);
 pub struct CoalescedWrites {
     /// Writes buffered per group, to be submitted as one coalesced request.
     gathering: BTreeMap<GroupId, Vec<GatheredWrite>>,
-    /// Requests that the node is processing.
+    /// Coalesced requests that were submitted to the node and await its response, by request number.
     handed_in: BTreeMap<u64, Vec<GatheredWrite>>,
     count: u64,
 }
 
 impl CoalescedWrites {
-    /// Returns whether the in-flight request `coalesced` contains the group call `call`.
+    /// Returns whether the in-flight coalesced request with number `coalesced` contains the write of the call with
+    /// number `call`.
     #[must_use]
     pub fn holds(&self, coalesced: u64, call: u64) -> bool {
         let asked = self.handed_in.get(&coalesced);

@@ -1,7 +1,7 @@
 //! Checks at the end of a run that values with a time to live expire even when no client writes.
 //!
-//! These values have their own keys, one in each group. The history checkers ignore these keys, because they do not
-//! know about expiry.
+//! These values use separate keys, one in each group. The history checkers ignore those keys, because the checkers do
+//! not model expiry.
 
 use super::client::Lane;
 use super::plan::Plan;
@@ -28,7 +28,8 @@ pub(super) fn without(history: &History) -> History {
         .collect()
 }
 
-/// Writes a value in each group, and waits until reads no longer find it.
+/// Writes a value with a time to live in each group, and waits until the value has expired and reads no longer return
+/// it.
 pub(super) fn values_go(world: &mut World, due: Time) {
     let keys = keys(&world.plan);
     for (group, key) in &keys {

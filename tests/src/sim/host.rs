@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Identifies the caller and the attempt that wait for the response to a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Caller {
-    /// A session or a watch.
+    /// The caller is a client session or a watch.
     Lane(LaneAttempt),
     /// A call to the primary of a group.
     GroupCall {
@@ -24,14 +24,15 @@ pub enum Caller {
         /// Number of the attempt.
         attempt: u64,
     },
-    /// All callers of one coalesced write. The number identifies the write.
+    /// The callers of all writes in one coalesced request. The number identifies that request.
     Coalesced(u64),
 }
 
-/// Identifies one attempt of a lane or a watch. Watches are numbered after the lanes.
+/// Identifies one request attempt of a client session (a lane) or a watch. Both share one index range, in which the
+/// watches follow the sessions.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneAttempt {
-    /// The lane.
+    /// Index of the client session or watch.
     pub lane: usize,
     /// Number of the attempt.
     pub attempt: u64,
@@ -49,7 +50,8 @@ pub struct Host {
     pub copy: Option<(MemoryDisk, u64)>,
     /// The disk version in the metadata store.
     pub disk_version: u64,
-    /// Data ids on older copies of the disk. The replicas with these ids lack writes that they acknowledged.
+    /// Data ids of replicas whose disk was rolled back to an older copy. These replicas lack writes that they
+    /// acknowledged.
     pub reverted: BTreeSet<DataId>,
     /// Random numbers of this machine.
     pub rng: Rng,
@@ -61,12 +63,12 @@ pub struct Host {
     pub inbox: VecDeque<Event>,
     /// Whether an iteration is scheduled or in progress.
     pub busy: bool,
-    /// The time that the clocks showed at the start of a stalled iteration. The iteration also handles requests that
-    /// arrive during the stall.
+    /// The clock reading that the event loop took at the start of an iteration that then stalled. Requests that arrive
+    /// during the stall are handled with this outdated reading.
     pub read_early: Option<Now>,
-    /// The end of a pause.
+    /// The time until which the node is paused.
     pub paused_until: Time,
-    /// The end of a disk stall.
+    /// The time until which the disk is stalled.
     pub stalled_until: Time,
     /// Factor by which syncs are slower.
     pub slow: u64,
@@ -74,7 +76,7 @@ pub struct Host {
     pub at_disk: Option<(BatchId, Time)>,
     /// When the machine last lost power.
     pub off_at: Option<Time>,
-    /// The last incarnation whose disk was lost.
+    /// The most recent incarnation of the node that lost its disk.
     pub wiped_in: Option<BootId>,
     /// The callers of the requests in flight.
     pub callers: BTreeMap<RequestId, Caller>,
@@ -144,7 +146,7 @@ impl Host {
         Ok(())
     }
 
-    /// Returns whether the node has processed this call but not answered it.
+    /// Returns whether the node has taken this call from its inbox but has not answered it yet.
     #[must_use]
     pub fn has_taken(&self, call: u64) -> bool {
         let waits = |inbox: &Event, id: &RequestId| matches!(inbox, Event::Request { id: other, .. } if other == id);
@@ -164,11 +166,12 @@ impl Host {
         id
     }
 
-    /// Loses the disk. In half of the cases, an older copy replaces the disk, provided that the disk version reveals
-    /// the rollback.
+    /// Simulates a disk loss by replacing the disk with an empty one. In half of the cases, restores an older copy
+    /// instead, provided that the node can detect the rollback from the disk version.
     pub fn lose_disk(&mut self, at: Time) {
         let version = self.disk_version;
-        // The copy's disk version may be one higher than the version that the metadata store had at that time.
+        // Use the copy only if it is detectably old. Its disk version may be one higher than `recorded`, the metadata
+        // store's version when the copy was taken.
         let older = self
             .copy
             .take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// violation is known.
 pub const UNDECIDED: &str = "linearizability (undecided)";
 
-/// The result of a run, after all faults have ended.
+/// The data that the checkers examine, collected at the end of a run after all faults have ended.
 pub struct Evidence<'a> {
     /// The plan.
     pub plan: &'a Plan,
@@ -118,8 +118,8 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     let mut certificates = Certificates::default();
     for ((group, _), disk) in disks {
         for (taken_by, at) in &disk.diverged {
-            // The history that replaced these entries may itself have been lost. The surviving history may then still
-            // contain the entries.
+            // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch too. The entry
+            // may then still be in the surviving log, and does not count as lost.
             let final_word = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
             let survived = logs.get(group).is_some_and(|log| log.contains(*at));
             if final_word || !survived {
@@ -142,9 +142,9 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     Ok(report.lost.len() as u64)
 }
 
-/// Returns whether the surviving log contains the position of the violating read. A staleness bound refers to the
-/// history of the replica that answered. In `async`, a failover can later discard that history. A write missing from a
-/// discarded history does not violate the bound.
+/// Returns whether the read that violated its staleness bound was served from a log position that survived all
+/// failovers. In `async`, a failover can discard the history that a replica served the read from. A write missing from
+/// such a discarded history does not violate the bound.
 fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, SurvivingLog>) -> bool {
     let read = violation
         .operations

@@ -74,7 +74,7 @@ pub struct MetadataStore {
     rng: Rng,
     /// Current quality of the connections.
     pub manners: MetadataQuality,
-    /// The end of an outage for all nodes.
+    /// The time until which the store is unreachable for all nodes.
     pub outage_until: Time,
     /// Whether the store is kept unreachable after all other faults have ended.
     pub is_away: bool,

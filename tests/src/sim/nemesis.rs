@@ -19,7 +19,7 @@ pub enum FaultEnd {
 }
 
 impl World {
-    /// Starts a random fault and schedules the next one.
+    /// Injects a random fault and schedules the next one.
     pub(super) fn strike(&mut self) {
         if !self.hostile {
             return;
@@ -88,8 +88,8 @@ impl World {
         self.power_off(node, lasts);
     }
 
-    /// Asks a node to stop, like `SIGTERM`. The node stops some time later, even if its groups have not removed it by
-    /// then.
+    /// Asks a node to drain and stop, like `SIGTERM`. The node stops after a random delay, even if it has not left the
+    /// in-sync sets of its groups by then.
     fn drain(&mut self, node: NodeId, lasts: Time) {
         let may = self.plan.fsync == Fsync::Always || self.may_be_wiped(node);
         if self.hosts[&node].node.is_none() || !may {
@@ -139,8 +139,8 @@ impl World {
             host.copy = Some((host.disk.survivor(), host.disk_version));
         }
         if self.nemesis.percent(50) {
-            // The machine reboots, so its monotonic clock is reset. The last readings of the previous incarnation may
-            // be far ahead of the new clock, or close enough to look current.
+            // The machine reboots, so its monotonic clock jumps back. Timestamps from before the reboot may then lie
+            // far in the future, or be close enough to look current.
             let behind = self.nemesis.skewed(0, 1_000 * SEC);
             host.clock.reboot(self.now, behind);
         }

@@ -1,4 +1,4 @@
-//! Runs the nodes: starts, ticks, event loop iterations, disk writes and crashes.
+//! Runs the simulated nodes: their startup, timer ticks, event loop iterations, disk writes and crashes.
 
 use super::host::Caller;
 use super::network::Endpoint;
@@ -127,7 +127,8 @@ impl World {
             self.record
                 .event(self.now, &words(node, &event), || format!("{node} <- {event:?}"));
             running.handle(now, event);
-            // The real event loop also releases outputs in the middle of an iteration, but less often.
+            // Release the pending outputs after every eighth event. The real event loop also does so in the middle of
+            // an iteration, but less often.
             if number % 8 == 0 {
                 running.release(now, &mut outputs);
             }
@@ -160,8 +161,8 @@ impl World {
             return;
         };
         if let (Some(early), Some(running)) = (host.read_early.take(), &mut host.node) {
-            // The event loop can accept requests after it has read its clock. The node checks their responses against a
-            // new clock reading.
+            // Handle the requests that arrived during the stall with the outdated clock reading, as the real event loop
+            // can. The node checks their responses against a fresh clock reading.
             let (late, rest): (VecDeque<Event>, _) = std::mem::take(&mut host.inbox)
                 .into_iter()
                 .partition(|event| matches!(event, Event::Request { .. }));

@@ -81,7 +81,7 @@ pub struct PlanOptions {
     pub mode: Option<Mode>,
     /// The kinds of faults.
     pub profile: Profile,
-    /// Clients commit transactions. No keyspace is then `async`.
+    /// Whether clients run transactions. If so, no keyspace uses `async` mode.
     pub transactions: bool,
 }
 
@@ -99,7 +99,7 @@ impl PlanOptions {
     }
 }
 
-/// A shard group.
+/// The simulation's plan for one shard group: its keyspace, replicas and keys.
 #[derive(Clone, Debug)]
 pub struct GroupPlan {
     /// The group's keyspace.
@@ -115,9 +115,9 @@ pub struct GroupPlan {
 /// Speed of the disks.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpeed {
-    /// Shortest sync.
+    /// Minimum duration of a disk sync.
     pub sync_min: Time,
-    /// Usual longest sync.
+    /// Maximum duration of a disk sync without disk faults.
     pub sync_max: Time,
 }
 
@@ -166,9 +166,9 @@ pub struct Plan {
     /// Nodes whose wall clocks can jump by hours. These nodes are a minority in each group, because a group would
     /// accept a wrong time from a majority.
     pub odd_clocks: Vec<NodeId>,
-    /// Whether all wall clocks jump together by hours. They are corrected when all faults end. The issue time of client
-    /// ids follows the groups' time, as with real servers. Only tests enable this option, so that existing seeds
-    /// produce the same runs.
+    /// Whether all wall clocks jump together by hours. The clocks are corrected when all faults end. Client ids then
+    /// take their issue time from the groups' replicated time, as with real servers. Only tests enable this option, so
+    /// that existing seeds produce the same runs.
     pub clock_steps: bool,
     /// Quality of the network in the safety phase.
     pub quality: Quality,
@@ -252,11 +252,13 @@ impl Plan {
             manners: manners(&mut rng, profile, heartbeat),
             disk: disk(&mut rng),
             load: load(&mut rng, &options),
-            // No regression seed matches this condition, so those seeds still reproduce their bugs.
+            // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still
+            // reproduce their bugs.
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
             faults: faults(&mut rng, profile),
-            // No regression seed matches this condition, so those seeds still reproduce their bugs.
+            // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still
+            // reproduce their bugs.
             drains: seed % 11 == 6 && profile != Profile::Calm,
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
@@ -301,8 +303,8 @@ impl Plan {
     }
 }
 
-/// Returns the voting mode that the seed selects, if any. No regression seed matches these conditions, so those seeds
-/// still reproduce their bugs.
+/// Returns `raft` or `paxos` if the seed number selects one of them. No regression seed selects either, so the
+/// regression seeds still reproduce their bugs.
 fn voting_mode(seed: u64) -> Option<Mode> {
     match seed % 18 {
         10 | 11 => Some(Mode::Raft),
@@ -398,11 +400,13 @@ fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
     options.retry_after = heartbeat * rng.range(1, 4) as u32;
     options.append_bytes = rng.one_of(&[200, 2_000, 512 * 1024]);
     options.in_flight_bytes = options.append_bytes * rng.range(1, 8) as usize;
-    // A learner copies one send window per round trip. It must be able to copy the whole log during the recovery.
+    // Limit the retained log, so that a learner can copy all of it within the run's recovery time. A learner copies one
+    // send window per round trip.
     let copied_in_time = options.in_flight_bytes * 200;
     options.retain_bytes = rng.one_of(&[0, 500, 4_000, 4 * 1024 * 1024]).min(copied_in_time);
     options.waiting_max = rng.one_of(&[4, 32, 10_000]);
-    // The default of 30 s exceeds the time that a run has for its recovery.
+    // Let a backup that was removed for being slow return after 2 s. The default of 30 s exceeds the run's recovery
+    // time limit.
     options.slow.return_after = Duration::from_secs(2);
     options.min_in_sync = match mode {
         Mode::Sync => rng.range(1, (replicas as u64 / 2 + 1).max(1)) as usize,

@@ -51,11 +51,12 @@ pub struct Summary {
     pub faults: BTreeMap<Fault, u64>,
     /// States of the nodes when they crashed.
     pub crash_points: Counts,
-    /// Rare events in the system.
+    /// How often each rare code path or situation was reached, by name.
     pub reached: Counts,
     /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
-    /// Crash points of transactions that occurred, by row of the table in `docs/transactions.md`.
+    /// How often each transaction crash point was hit. The keys are the rows of the crash table in
+    /// `docs/transactions.md`.
     pub rows: Counts,
     /// The effects that coordinators were about to execute when they crashed.
     pub died_before: Counts,

@@ -30,11 +30,12 @@ pub struct RunRecord {
     pub faults: BTreeMap<Fault, u64>,
     /// States of the nodes when they crashed.
     pub crash_points: Counts,
-    /// Rare events in the system.
+    /// How often each rare code path or situation was reached, by name.
     pub reached: Counts,
     /// Event counts of voting groups, keyed by the names in [`VOTING_EVENTS`].
     pub voting: Counts,
-    /// Crash points of transactions that occurred, by row of the table in `docs/transactions.md`.
+    /// How often each transaction crash point was hit. The keys are the rows of the crash table in
+    /// `docs/transactions.md`.
     pub rows: Counts,
     /// The effects that coordinators were about to execute when they crashed.
     pub died_before: Counts,
@@ -51,7 +52,8 @@ impl RunRecord {
         }
     }
 
-    /// Adds an event. `words` must be the same in every run with this seed. `describe` returns the text in the trace.
+    /// Adds an event to the trace hash. `words` are the values to hash and must be the same in every run with this
+    /// seed. `describe` returns the text to print if tracing is enabled.
     pub fn event(&mut self, at: Time, words: &[u64], describe: impl FnOnce() -> String) {
         self.events += 1;
         self.mix(at);
@@ -83,7 +85,8 @@ impl RunRecord {
         *self.crash_points.entry(point).or_default() += 1;
     }
 
-    /// Counts the crash point of a transaction after a crash of its coordinator or a primary.
+    /// Counts the step that a transaction had reached when its coordinator or a primary crashed. `row` names a row of
+    /// the crash table in `docs/transactions.md`.
     pub fn row(&mut self, row: &'static str) {
         *self.rows.entry(row).or_default() += 1;
     }

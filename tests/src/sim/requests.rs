@@ -8,7 +8,7 @@ use super::world::{SimulationEvent, World};
 use fulcrum_types::{Answered, GroupRequest, NodeId, RequestError};
 
 impl World {
-    /// Starts the next operation of a lane.
+    /// Starts the next operation of a client session (a lane).
     pub(super) fn next_operation(&mut self, number: usize) {
         if !self.load || self.lanes[number].is_busy() {
             return;

@@ -133,8 +133,8 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (replicas in sync)", due, World::is_settled);
     world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy));
     world.write_all(due);
-    // A session that lost its history restarts and can then read from any replica. All replicas must therefore apply
-    // all entries first.
+    // Wait until all replicas have applied all entries before the final reads. A client whose history was lost starts a
+    // new session, which any replica may serve, even one that lags.
     world.wait("progress (all applied)", due, World::is_quiet);
     let finals = world.read_all(due);
     fleeting::values_go(world, due);
@@ -178,8 +178,8 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
 }
 
 impl World {
-    /// Runs until a condition holds, for at most half of the recovery time. The other half must run without load,
-    /// because a replica with a very small lag limit may not catch up under load.
+    /// Runs with client load until a condition holds, for at most half of the recovery time limit. The other half is
+    /// reserved for running without load, because a replica with a very small lag limit may never catch up under load.
     pub(super) fn run_under_load(&mut self, holds: impl Fn(&World) -> bool) {
         let half = self.now + self.plan.healing / 2;
         while self.now < half && self.failure.is_none() && !holds(self) {
@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// Runs an operation on lane 0 and repeats it until it succeeds.
+    /// Runs an operation in the first client session and repeats it until it succeeds.
     pub(super) fn insist(
         &mut self,
         what: &'static str,

@@ -61,7 +61,7 @@ impl NodeClock {
         self.rate_ppm = rate_ppm;
     }
 
-    /// Reboots the machine. Its monotonic clock continues from an earlier value, up to `behind` lower.
+    /// Simulates a reboot: the monotonic clock jumps back by `behind` nanoseconds, but not below zero.
     pub fn reboot(&mut self, at: Time, behind: u64) {
         self.shown = self.mono(at).saturating_sub(behind);
         self.since = at;

@@ -39,8 +39,8 @@ impl World {
             return;
         }
         let mut others = self.plan.nodes.iter().copied().filter(|node| *node != new);
-        // A paused node can complete its takeover after a later epoch has begun. The primary of the later epoch may
-        // then have a lease, provided that `new` has none.
+        // A node that was paused can finish becoming primary after a later epoch has already begun. The later epoch's
+        // primary may then hold a lease. That is not a violation as long as `new` holds none.
         let is_successor = |node: NodeId| {
             self.status(group, node).is_some_and(|status| status.epoch > epoch) && !self.has_lease(group, new)
         };

@@ -30,7 +30,8 @@ pub struct Watcher {
     /// The index after which the watch started. The watch has received no changes at or before this index.
     began_after: Index,
     compacted: u32,
-    /// Whether the current request asks for the end of the log.
+    /// Whether the current request asks only for the end position of the log, so that the watch can skip compacted
+    /// entries.
     asks_where: bool,
     /// How many times the watch skipped entries, because all replicas had compacted them.
     pub skipped: u64,

@@ -38,7 +38,7 @@ pub struct Swap {
     pub boot: BootId,
     /// The group.
     pub group: GroupId,
-    /// The core's id for the request.
+    /// The id that the protocol core assigned to this request.
     pub attempt: CasId,
     /// The version that the configuration must still have.
     pub expected: ConfigVersion,
@@ -94,9 +94,9 @@ pub enum SimulationEvent {
     },
     /// The buffered writes of a group are submitted as one coalesced request.
     Coalesced(NodeId, BootId, GroupId),
-    /// A lane starts its next operation.
+    /// A client session (a lane) starts its next operation.
     Next(usize),
-    /// A lane sends its next attempt.
+    /// A client session (a lane) retries its current operation.
     Again(usize),
     /// A lane (a client session) gets no response to an attempt in time.
     Silence(LaneAttempt),
@@ -156,9 +156,9 @@ pub struct World {
     pub hosts: BTreeMap<NodeId, Host>,
     /// The client sessions.
     pub lanes: Vec<Lane>,
-    /// The watches. Their caller numbers follow those of the lanes.
+    /// The simulated watches. As callers, they are numbered after the client sessions in `lanes`.
     pub watchers: Vec<Watcher>,
-    /// The client processes of the lanes.
+    /// The client processes that own the sessions in `lanes`.
     pub processes: Vec<Process>,
     /// Coordinators, their clients, and all calls to groups.
     pub transactions: Transactions,
@@ -168,9 +168,9 @@ pub struct World {
     pub rng: Rng,
     /// Whether new faults can start.
     pub hostile: bool,
-    /// Whether lanes start operations.
+    /// Whether client sessions start new operations.
     pub load: bool,
-    /// The planted bug of all nodes.
+    /// The deliberately injected bug, if any. It applies to all nodes.
     pub planted: PlantedBug,
     /// The record of the run.
     pub record: RunRecord,
@@ -383,8 +383,8 @@ impl World {
         });
     }
 
-    /// Sends a message over the network. `copy` creates each copy that arrives, and returns `None` if there must be no
-    /// further copy.
+    /// Sends a message over the simulated network, which may drop or duplicate it. `copy` is called to create the event
+    /// for each delivery. It can return `None` to suppress a duplicate.
     pub(super) fn transmit(&mut self, from: Endpoint, to: Endpoint, mut copy: impl FnMut() -> Option<SimulationEvent>) {
         let arrivals = match self.network.send(self.now, from, to) {
             Delivery::Partitioned => return self.record.reached("message dropped by a partition"),

@@ -25,7 +25,7 @@ fn known(words: &[&str]) -> Result<&'static str, String> {
 }
 
 impl Story {
-    /// Schedules a fault for the commit that follows.
+    /// Schedules a fault for the next commit. `mishap` is the script's description of the fault.
     pub(super) fn have_in_store(&mut self, mishap: &str) -> Result<(), String> {
         let words: Vec<&str> = mishap.split(' ').collect();
         let (group, operation, mishap) = match words.as_slice() {

@@ -1,5 +1,5 @@
-//! Scripts of transactions. They run the production code of coordinators and participants on the simulated network and
-//! disks. The only faults are those in the script.
+//! Runs scripted transaction tests. The scripts run the production code of coordinators and participants on the
+//! simulated network and disks. The only faults are those in the script.
 //!
 //! A block consists of comments (`#`), commands, a line `---` and the expected output. An empty line ends it.
 //! `UPDATE_GOLDEN=1` rewrites the output. Review the difference before you commit it. The keys `x`, `y` and `z` are in
@@ -32,8 +32,8 @@
 //! | `... is answered` | crashes after the commit, before the response is sent |
 //! | `O to y is N ms late` | delays the request |
 //!
-//! `O` is one of `prepare`, `decide commit`, `decide abort`, `resolve`, `forget` and `heartbeat`. If a coordinator
-//! crashes, the next command uses the other one.
+//! In the table above, `O` stands for an operation: `prepare`, `decide commit`, `decide abort`, `resolve`, `forget` or
+//! `heartbeat`. If a coordinator crashes, the next command uses the other coordinator.
 
 mod clients;
 mod machines;

@@ -1,8 +1,9 @@
 //! `cargo xtask cluster`: runs a cluster of processes on this machine.
 //!
-//! The cluster consists of etcd, shard-nodes, routers and a coordinator. The processes keep running after the command.
-//! `up` starts the missing ones, `status` shows all of them, `down` stops them. Logs, data and the ledger of started
-//! processes are in `target/cluster`. `down` signals a process only if its id, start time and program match the ledger.
+//! The cluster consists of etcd, shard-nodes, routers and a coordinator. The processes keep running after the command
+//! exits. `up` starts the missing ones, `status` shows all of them, `down` stops them. Logs, data and the ledger (the
+//! list of started processes) are in `target/cluster`. `down` signals a process only if its id, start time and program
+//! match the ledger.
 //!
 //! Reading order: [`plan`] defines the processes and their ports, [`ledger`] records the started ones, [`probe`] checks
 //! their health.
@@ -29,7 +30,7 @@ use plan::{Member, Plan, Role};
 pub(crate) use running::Cluster;
 pub(crate) use wait::until;
 
-/// Long enough for a busy machine.
+/// Time limit for a process to become ready. It is long enough for a busy machine.
 const READY_WITHIN: Duration = Duration::from_secs(90);
 /// Time limit for a shutdown. A stopping node hands over its groups, finishes requests in flight and syncs its disk.
 const STOPPED_WITHIN: Duration = Duration::from_secs(20);
@@ -39,14 +40,14 @@ const LOG_LINES_SHOWN: usize = 5;
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: Command,
-    /// Folder for logs, data and the ledger [default: target/cluster of the workspace]
+    /// Folder for logs, data and the list of started processes [default: target/cluster of the workspace]
     #[arg(long, global = true, value_name = "DIR")]
     folder: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start all processes that do not run
+    /// Start all processes that are not running
     Up(UpArgs),
     /// Stop all processes. Data and logs stay
     Down,
@@ -129,7 +130,7 @@ pub(crate) fn up(folder: &Path, args: &UpArgs) -> Result<(Ledger, PathBuf)> {
     Ok((ledger, programs))
 }
 
-/// The plan from the arguments. Missing arguments take the values of the running cluster.
+/// Builds the plan from the arguments. Missing arguments take the values of the running cluster.
 fn chosen(args: &UpArgs, ledger: &Ledger) -> Result<Plan> {
     let present = ledger.any_running().then_some(ledger.plan);
     let base = present.unwrap_or_default();

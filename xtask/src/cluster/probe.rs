@@ -7,7 +7,7 @@ use super::plan::Role;
 use crate::http;
 
 const WITHIN: Duration = Duration::from_secs(1);
-/// Limit for the response of a probe.
+/// Maximum size of a health check response, in bytes.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// Succeeds if the process is ready. The error is the reason that the process reports.

@@ -30,12 +30,12 @@ Examples:
   cargo xtask compose down   stop all services. Add --volumes to remove their data
 
 Needs docker with its compose plugin, or docker-compose. The images of etcd and Prometheus are built
-from Debian's packages below target/deploy. That of the trace collector is built from a Python
+from Debian's packages below target/deploy. The trace collector's image is built from a Python
 wheel, which needs python3 with pip. The ports are those of deploy/compose.yaml, on loopback.
 Grafana is not started, because Debian has no package of it.";
 
 const PROJECT: &str = "fulcrum";
-/// Long enough for a busy machine.
+/// Time limit for the services to become healthy. It is long enough for a busy machine.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(180);
 const FILES: [&str; 2] = ["deploy/compose.yaml", "deploy/compose.local.yaml"];
 const IMAGE: &str = concat!("fulcrum:", env!("CARGO_PKG_VERSION"));
@@ -139,7 +139,7 @@ impl Compose {
             .collect())
     }
 
-    /// Waits until all services are healthy. A service without a health check must run.
+    /// Waits until all services are healthy. A service without a health check only needs to be running.
     fn until_healthy(&self, services: &[String]) -> Result<()> {
         let mut last = String::new();
         let healthy = until(HEALTHY_WITHIN, || match self.health() {
@@ -168,7 +168,7 @@ fn unhealthy(services: &[String], health: &BTreeMap<String, String>) -> Vec<Stri
         .collect()
 }
 
-/// Starts all services with an image, and returns their names.
+/// Starts all services whose image is available, and returns their names.
 fn up(compose: &Compose) -> Result<Vec<String>> {
     if !succeeds_silently(&["image", "inspect", IMAGE])? {
         bail!("the image {IMAGE} is missing: build it with `cargo xtask image --binaries target/release`");

@@ -104,7 +104,7 @@ fn followed(compose: &Compose, user: &User) -> Result<()> {
 fn watched(prometheus: &Prometheus, user: &User) -> Result<()> {
     let mut last = String::new();
     let seen = until(SEEN_WITHIN, || {
-        // Without new requests all rates fall to 0.
+        // Keep sending requests while waiting. Otherwise all rates in Prometheus would fall to 0.
         let asked = user.finds_everything().and_then(|()| look(prometheus));
         match asked {
             Ok(missing) if missing.is_empty() => Some(()),
@@ -166,7 +166,7 @@ fn recorded(rules: &Value) -> Vec<String> {
         .collect()
 }
 
-/// A client on this machine: the command `fulcrum`.
+/// Runs the `fulcrum` command line client on this machine.
 struct User {
     program: PathBuf,
 }

@@ -30,7 +30,8 @@ struct Span {
     name: String,
 }
 
-/// Lists the missing spans of a put, and the spans without a parent. Empty if the trace is complete.
+/// Lists the expected spans of a put that the trace lacks, and the spans whose parent is missing. Empty if the trace is
+/// complete.
 pub(super) fn lacks(log: &str, trace: &str) -> Vec<String> {
     let spans: Vec<Span> = spans(log).into_iter().filter(|span| span.trace == trace).collect();
     let is_there =

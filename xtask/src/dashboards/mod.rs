@@ -38,7 +38,7 @@ const PACKAGE: Package = Package {
     program: "usr/bin/prometheus",
 };
 const BASE_PORT: u16 = 17_400;
-/// Offset of Prometheus's port from the base port. The cluster does not use it.
+/// Offset of Prometheus's port from the base port. No process of the cluster uses that port.
 const PROMETHEUS_AT: u16 = 190;
 
 #[derive(Args)]

@@ -28,7 +28,7 @@ struct Templating {
 #[derive(Deserialize)]
 pub(super) struct Variable {
     pub(super) name: String,
-    /// `label_values(SERIES, LABEL)`. The data source has no definition.
+    /// The variable's query, in the form `label_values(SERIES, LABEL)`. `None` for the data source variable.
     definition: Option<String>,
 }
 
@@ -71,7 +71,8 @@ impl Dashboard {
         panels.filter(|panel| !panel.queries.is_empty())
     }
 
-    /// The variables whose values come from a label, each with the series that has the label.
+    /// Returns the dashboard variables whose values come from a metric label, as pairs of variable name and series
+    /// selector.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
         self.templating.list.iter().filter_map(Variable::series)
     }

@@ -16,7 +16,8 @@ use crate::process::Background;
 use crate::workspace::{remove_folder, root};
 
 const CONFIGURATION: &str = "deploy/prometheus";
-/// Replaces the intervals of the checked-in configuration, so that a short check collects enough samples.
+/// The scrape and evaluation interval during the check. It overrides the checked-in configuration, so that a short
+/// check collects enough samples.
 const INTERVAL: &str = "1s";
 const REPLACED_INTERVALS: [&str; 3] = ["scrape_interval", "scrape_timeout", "evaluation_interval"];
 const READY_WITHIN: Duration = Duration::from_secs(60);

@@ -179,7 +179,8 @@ impl Clients<'_> {
         self.start(&name, &arguments)
     }
 
-    /// Runs pairs of conflicting transactions over several groups. Their outcome is ignored: the metrics show it.
+    /// Runs pairs of conflicting transactions over several groups. Their results are ignored, because they only serve
+    /// to produce metrics.
     fn transact(&self, rounds: u32) -> Result<()> {
         for round in 0..rounds {
             let value = format!("put {BANK} alice {round}");

@@ -11,7 +11,7 @@ use crate::workspace::root;
 const RECORDING: &str = "deploy/prometheus/rules/recording.yml";
 const ALERTS: &str = "deploy/prometheus/rules/alerts.yml";
 const RUNBOOKS: &str = "docs/runbooks";
-/// Folders whose sources mention metric names only to query the metrics.
+/// Folders whose code queries metrics but does not register any.
 const CLIENTS: [&str; 3] = ["tests/bench/", "tests/chaos/", "xtask/"];
 
 fn read(path: &str) -> String {
@@ -33,9 +33,9 @@ fn metrics(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Returns the metric names that the services can register. A source file may build names from a prefix
-/// (`"fulcrum_router_{name}"`) and its other string literals. Some combinations are not real metrics, so the check can
-/// miss an error, but it has no false positives.
+/// Returns a superset of the metric names that the services register. Source files can build names from a prefix
+/// (`"fulcrum_router_{name}"`), so each prefix is combined with the file's other string literals. A check against this
+/// set can miss a wrong name, but never rejects a real one.
 fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let services = tree

@@ -25,7 +25,7 @@ const OLDEST: u32 = 21;
 pub(crate) enum Kubectl {
     /// The path of kubectl.
     There(PathBuf),
-    /// The comparison is skipped, for this reason.
+    /// kubectl is unusable for this reason, so the comparison of `k8s/` with the Helm chart is skipped.
     LeftOut(String),
 }
 

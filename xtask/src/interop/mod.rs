@@ -72,7 +72,7 @@ enum Part {
     Python,
     /// grpc-js for Node: all features
     Node,
-    /// buf curl, by reflection
+    /// buf curl, which learns the API by reflection
     Buf,
     /// grpclib for Python: most features, with another HTTP/2 implementation
     Grpclib,
@@ -118,7 +118,7 @@ pub(crate) fn run(args: &InteropArgs) -> Result<u8> {
         .copied()
         .filter(|part| args.what.is_empty() || args.what.contains(part))
         .collect();
-    // All parts except the protocol buffers need a cluster, which needs etcd.
+    // All parts except the check of the protocol buffers need a cluster, and the cluster needs etcd.
     if parts.iter().any(|part| *part != Part::Protos)
         && let Etcd::LeftOut(reason) = etcd::ensure(root())?
     {

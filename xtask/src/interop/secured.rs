@@ -22,7 +22,7 @@ const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 /// Offset of the first port from the base port, above all ports of the first cluster.
 const PORTS_AT: u16 = 180;
 
-/// The running processes. Dropping this value kills them.
+/// The running processes of the cluster that requires TLS and tokens. Dropping this value kills them.
 pub(super) struct Secured {
     folder: PathBuf,
     router: String,

@@ -136,7 +136,7 @@ fn ensure_node(folder: &Path) -> Result<Option<String>> {
         std::fs::copy(pinned.join(name), folder.join(name)).with_context(|| format!("cannot copy {name}"))?;
     }
     let mut install = Command::new(npm);
-    // The packages work without their install scripts.
+    // Skip the packages' install scripts, because the packages work without them.
     install.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]);
     if let Err(error) = succeeds(install.current_dir(folder)) {
         let reason = format!(

@@ -1,8 +1,8 @@
 //! `cargo xtask package`: makes an archive and a Debian package of the programs.
 //!
 //! Both contain the same files: programs, systemd units, settings, shell completions, manual pages, README, and the
-//! licences of Fulcrum and of third-party code. The archive belongs below `/usr/local`, the Debian package installs below
-//! `/usr`. The source files are in `deploy/packages`. dpkg-deb writes the package.
+//! licences of Fulcrum and of third-party code. The archive is meant to be unpacked in `/usr/local`. The Debian package
+//! installs below `/usr`. The source files are in `deploy/packages`. dpkg-deb writes the package.
 
 mod licences;
 mod manual;
@@ -31,7 +31,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 pub(crate) const HELP: &str = "\
 Examples:
-  cargo xtask package                             write both to target/packages
+  cargo xtask package                             write archive and package to target/packages
   cargo xtask package --programs target/release   use programs that are already built
   cargo xtask package --test                      also install and remove both
 
@@ -43,7 +43,7 @@ pub(crate) struct PackageArgs {
     /// Use the programs in this folder instead of building them
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Install and remove both in a new Debian system
+    /// Install and remove the archive and the package in a new Debian system
     #[arg(long)]
     test: bool,
 }
@@ -118,7 +118,7 @@ fn lay_out(tree: &Path, programs: &Path) -> Result<()> {
     }
     let notices = licences::notices(&Metadata::load()?)?;
     write(&tree.join("share/doc/fulcrum/THIRD-PARTY-LICENSES"), &notices)?;
-    // The modes must not depend on the umask.
+    // File permissions must not depend on the umask.
     succeeds(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(tree))
 }
 
@@ -162,7 +162,7 @@ fn control_fields(version: &str, architecture: &str, libc: u32) -> String {
     )
 }
 
-/// The minor version of glibc 2 that a program needs. Its table of symbol versions contains texts such as
+/// The minor version of glibc 2 that a program needs. The program's table of symbol versions contains strings such as
 /// `GLIBC_2.34`, each followed by a zero byte.
 fn libc(program: &[u8]) -> u32 {
     let texts = program.split(|byte| *byte == 0);
@@ -183,7 +183,7 @@ fn write(path: &Path, content: &str) -> Result<()> {
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
-    // Creates the folder.
+    // Writing an empty file creates the parent folder.
     write(to, "")?;
     std::fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))?;
     Ok(())

@@ -14,7 +14,7 @@ use crate::workspace::{remove_folder, root};
 
 const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// An installable file, with the shell commands that docs/deploy.md describes.
+/// A test case: an archive or Debian package, with the shell commands from `docs/deploy.md` that install and remove it.
 struct Case<'a> {
     file: &'a Path,
     prefix: &'static str,
@@ -29,8 +29,8 @@ cp -r bin lib share /usr/local
 cp -r etc /
 useradd --system --user-group --home-dir /var/lib/fulcrum --shell /usr/sbin/nologin fulcrum";
 
-/// The shell script that checks an installation. The script starts each service with an option whose required companion
-/// option is missing. The service therefore validates its settings, reports the error and exits.
+/// The shell script that checks an installation. It starts each service with a deliberately incomplete pair of options,
+/// so that the service validates its settings, reports the error and exits.
 const CHECK: &str = r#"
 for program in fulcrum fulcrum-shard-node fulcrum-router fulcrum-coordinator; do
   $program --version

@@ -1,9 +1,9 @@
 //! Checks the dependencies between workspace crates, and checks that the pure crates stay pure.
 //!
-//! The results of a pure crate's functions depend only on their arguments. No crate in its tree of normal dependencies
-//! may bring in a runtime, a transport, a clock, randomness or I/O. Manifests do not list the standard library, so a
-//! `clippy.toml` in each pure crate forbids the corresponding `std` items. This module checks that these files exist
-//! and are identical. Dev-dependencies are not checked.
+//! A crate is pure if the results of its functions depend only on their arguments. None of its normal dependencies,
+//! direct or transitive, may bring in a runtime, a transport, a clock, randomness or I/O. Manifests do not list the
+//! standard library, so a `clippy.toml` in each pure crate forbids the corresponding `std` items. This module checks
+//! that these files exist and are identical. Dev-dependencies are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Checks the licence of every dependency against the list in `deny.toml`. Licences are SPDX expressions, with the
-//! older `/` for `OR`.
+//! Checks the licence of every dependency against the list in `deny.toml`. Licences are SPDX expressions. The legacy
+//! separator `/` is read as `OR`.
 
 use std::collections::BTreeSet;
 

@@ -15,7 +15,8 @@ use crate::fences::fences;
 const GUIDES: &str = "docs/clients/";
 const PROTOS: &str = "common/proto/fulcrum/v1/";
 
-/// Words of Python, JavaScript, the shell and their libraries, and names that the guides define.
+/// Words that the guides may use although they are not API names: words of Python, JavaScript, the shell and their
+/// libraries, and names that the guides define.
 const FOREIGN: &str = "\
     CERTS FULCRUM_CERTS FULCRUM_ROOT_TOKEN FULCRUM_SECURED_ROUTER ID KEY ROUTER SECURED SESSION TOKEN UNAUTHENTICATED \
     access_token_call_credentials authorization combineChannelCredentials composite_channel_credentials \
@@ -76,7 +77,7 @@ impl Names {
         names
     }
 
-    /// Adds the name that a line declares. No line of the protocol buffers declares two names.
+    /// Adds the name that this line of a `.proto` file declares, if any. Assumes at most one declaration per line.
     fn add(&mut self, line: &str) {
         let declared = match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["service", name, ..] => {

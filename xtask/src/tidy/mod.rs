@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     impl Tree {
-        /// A tree for tests.
+        /// Builds an in-memory file tree for tests from pairs of path and content.
         pub(super) fn of(files: &[(&str, &str)]) -> Tree {
             Tree::new(
                 files

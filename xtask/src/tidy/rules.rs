@@ -45,7 +45,7 @@ pub(super) fn module_docs(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// Rust files have a maximum length.
+/// Reports Rust files with more than `MAX_LINES` lines.
 pub(super) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree
         .texts_ending_in(".rs")
@@ -128,7 +128,7 @@ fn each_line(tree: &Tree, rule: impl Fn(&str) -> Option<String>) -> Vec<Finding>
 
 pub(super) fn contains_word(line: &str, word: &str) -> bool {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == '-');
-    // Any character may follow a word that ends with a symbol, such as `cli/`.
+    // If the word ends with a symbol, as `cli/` does, it needs no word boundary after it.
     let open_ended = !word.ends_with(char::is_alphanumeric);
     line.match_indices(word).any(|(at, _)| {
         let after = line[at + word.len()..].chars().next();

@@ -39,7 +39,7 @@ struct Writer {
 
 #[derive(Default)]
 struct Ledger {
-    /// Keys with the mode in their receipts.
+    /// Each acknowledged key, with the replication mode that its receipt reported.
     acknowledged: Vec<(String, Mode)>,
     errors: Vec<String>,
     longest: Duration,

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Generous, because the machine may be busy.
+/// The request deadline. It is long because the test machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Maximum time until clients can write after a clock was set.
+/// Maximum time from a change of the wall clock until clients can write again.
 const RECOVERY: Duration = Duration::from_secs(5);
 /// Longer than the retention period of write outcomes, and much longer than the maximum transaction age.
 const TWO_HOURS_MS: i64 = 2 * 3_600_000;

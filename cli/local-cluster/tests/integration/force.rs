@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time from the loss of the majority until requests fail with the reason.
+/// Maximum time from the loss of the majority until requests fail with an error that names this cause.
 const KNOWN_WITHIN: Duration = Duration::from_secs(8);
-/// Maximum duration of a request once the group has noticed the loss.
+/// Maximum duration of a request once the group has noticed that it lost its majority.
 const FAILS_WITHIN: Duration = Duration::from_secs(3);
 
 async fn group(client: &Client) -> GroupStatus {
@@ -157,7 +157,8 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
         if error.code() == "NO_MAJORITY" {
             break;
         }
-        // The primary had not noticed the loss yet, so the write may have been applied.
+        // The write's outcome is unknown, because the primary has not yet noticed that it lost its majority. It must
+        // notice within `KNOWN_WITHIN`.
         assert!(begun.elapsed() < KNOWN_WITHIN, "{error}");
     }
     let begun = Instant::now();
@@ -186,7 +187,8 @@ async fn without_a_majority_requests_fail_quickly_and_name_the_reason() {
 #[tokio::test]
 async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     let (mut cluster, client, left, gone) = without_majority().await;
-    // The leases of the crashed nodes must expire first, and the primary must notice the loss.
+    // The forced start succeeds only after the crashed nodes' leases have expired and the primary has noticed that it
+    // lost its majority.
     let led = force_until(&client, left, Result::is_ok).await.unwrap();
     assert_eq!(led.node, left);
     let report = client.admin().failover_report(None, false).await.unwrap();

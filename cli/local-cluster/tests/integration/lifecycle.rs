@@ -16,7 +16,7 @@ fn options(nodes: u64, data_dir: &Path) -> LocalClusterOptions {
     }
 }
 
-/// The deadline is generous, because the machine may be busy.
+/// Connects a client with a long deadline, because the test machine may be busy.
 async fn client(cluster: &LocalCluster) -> Client {
     let config = Config::new(cluster.router_address().to_string()).deadline(Duration::from_secs(20));
     Client::connect(config).await.unwrap()

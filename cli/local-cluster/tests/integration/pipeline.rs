@@ -281,8 +281,8 @@ async fn coalesced_writes_have_separate_outcomes() {
         assert!(!applied.existed);
         assert_eq!((applied.version, receipt.acknowledged_by.len()), (receipt.index, 3));
     }
-    // These conditional writes come later in the message. Those in the first half find an existing key, so their
-    // condition fails.
+    // These conditional writes follow the plain writes in the message. The first half of them target keys that already
+    // exist, so their condition fails.
     for at in 0..KEYS {
         let (outcome, _) = wrote(&seen[&(KEYS + at)]);
         let taken = matches!(outcome, v1::write_outcome::Outcome::ConditionFailed(_));

@@ -119,7 +119,7 @@ async fn an_older_copy_of_a_backup_does_not_become_primary() {
     write(&users, 0).await;
     until_in_sync(&client).await;
     let primary = client.admin().status(None).await.unwrap().groups[0].primary.unwrap();
-    // The backup that would be the first to take over.
+    // Pick the backup that would take over first in a failover.
     let backup = (1..=NODES).map(NodeId).find(|node| *node != primary).unwrap();
     cluster.crash_node(backup).await;
     copy(&node_dir(data, backup.0), &node_dir(copies, backup.0));

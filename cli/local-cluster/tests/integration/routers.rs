@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Generous, because the machine may be busy.
+/// The timeout is long because the test machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const COUNTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const CLIENTS: usize = 4;

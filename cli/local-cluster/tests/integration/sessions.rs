@@ -6,7 +6,8 @@ use futures::TryStreamExt;
 
 const KEYS: usize = 40;
 
-/// `session` is the default level of `async` keyspaces. A backup learns of a commit up to 100 ms later than the client.
+/// A client must read its own writes at the `session` level, the default of `async` keyspaces. This must hold although
+/// a backup learns of a commit up to 100 ms later than the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_without_a_session_reads_its_own_writes() {
     let cluster = start(3).await;

@@ -427,7 +427,8 @@ async fn metrics_count_transactions() {
         "fulcrum_coordinator_transactions_total{outcome=\"committed\"} 1",
         "fulcrum_coordinator_transactions_total{outcome=\"aborted\"} 1",
         "fulcrum_coordinator_aborts_total{cause=\"read_invalidated\"} 1",
-        // The aborted transaction also counts as prepared. Its home group found the stale read only afterwards.
+        // The count includes the aborted transaction, because its home group detected the stale read only after the
+        // prepare phase.
         "fulcrum_coordinator_phase_seconds_count{phase=\"prepare\"} 2",
         "fulcrum_coordinator_phase_seconds_count{phase=\"decide\"} 1",
         "fulcrum_coordinator_commit_rounds_sum 2",

@@ -145,7 +145,7 @@ async fn the_total_stays_the_same_during_transfers_and_a_crash() {
         callers.spawn(async move {
             while !bank.over.load(Ordering::Relaxed) {
                 bank.transfer().await;
-                // Gives the auditor a chance to read.
+                // Pause, so that the auditor task can read the balances between transfers.
                 tokio::time::sleep(Duration::from_millis(random_u64() % 20)).await;
             }
         });

@@ -6,7 +6,7 @@ use futures::TryStreamExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Generous, because the machine may be busy.
+/// The timeout is long because the test machine may be busy.
 const WITHIN: Duration = Duration::from_secs(60);
 
 async fn cluster(mode: &str, groups: u32) -> (LocalCluster, Client) {
@@ -128,7 +128,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
     let (_cluster, client) = cluster("sync", 2).await;
     let keys = client.keyspace("k");
     let written = |n: u32, round: u32| keys.put(format!("key{n:04}"), format!("{round}"));
-    // More rows per group than fit in a page.
+    // Write enough rows that each group needs more than one page to return them.
     for n in (0..1500).step_by(100) {
         let ops = (n..n + 100).map(|n| fulcrum_client::WriteOp {
             key: format!("key{n:04}").into(),
@@ -255,7 +255,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     let mut quick = keys.watch().events();
     begin(&mut slow).await;
     begin(&mut quick).await;
-    // More data than all buffers between node and client can hold.
+    // Write more data than all buffers between node and client can hold.
     let value = "x".repeat(1024);
     for batch in 0..40 {
         let ops = (0..50).map(|n| fulcrum_client::WriteOp {

@@ -365,7 +365,8 @@ async fn lists_contain_only_readable_keyspaces() {
     // A caller without any read right cannot see the status.
     let denied = writer.admin.status(v1::StatusRequest::default()).await;
     assert_eq!(needs(denied).unwrap(), "any keyspace:read");
-    // The list leaves out transactions in other keyspaces. Naming a keyspace requires the right to read it.
+    // The list of in-doubt transactions omits keyspaces that the token cannot read. A request that names a keyspace
+    // requires the right to read it.
     reader
         .transactions
         .list_in_doubt(v1::ListInDoubtRequest::default())

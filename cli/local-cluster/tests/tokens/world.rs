@@ -20,7 +20,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// Generous, because the machine may be busy.
+/// The timeout is long because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Adds an `authorization` header to every request, or none.

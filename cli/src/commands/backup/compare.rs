@@ -251,7 +251,7 @@ mod tests {
             for number in (0..KEYS).filter(|number| number % GROUPS == group) {
                 let record = KeyValueRecord {
                     key: format!("key {number:04}").into(),
-                    // Large enough that each group has several blocks.
+                    // The values are large, so that each group needs several blocks.
                     value: vec![7; 40_000].into(),
                     expires_at_ms: 0,
                 };

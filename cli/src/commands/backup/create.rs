@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// Maximum number of cuts, including the first.
+/// Maximum number of backup attempts, including the first. Each attempt makes a new consistent cut.
 const TRIES: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(300);
 /// Range of the random jitter added to the pause between attempts. It is much longer than the time needed to make a
@@ -131,7 +131,7 @@ fn pause(drawn: u64) -> Duration {
 
 /// Why an attempt failed.
 enum BackupError {
-    /// Another attempt with a new cut can succeed.
+    /// A temporary failure. Another attempt with a new cut can succeed.
     Temporary(CliError),
     Permanent(CliError),
 }
@@ -155,7 +155,7 @@ impl From<CliError> for BackupError {
     }
 }
 
-/// Background tasks that can outlive an attempt: release requests to the nodes, and file writers.
+/// Background tasks that can outlive a backup attempt: requests that release the cut on the nodes, and file writers.
 #[derive(Clone, Default)]
 struct BackgroundTasks {
     farewells: TaskTracker,
@@ -342,7 +342,8 @@ struct CutCopier<'a> {
     done: u64,
 }
 
-/// A page for the writer. `None` marks the end of the group, so an aborted read is not mistaken for a complete one.
+/// A page of rows for the file writer. `None` marks the end of the group, so the writer can tell a complete read from
+/// an aborted one.
 type NextPage = Option<Vec<Row>>;
 
 impl CutCopier<'_> {

@@ -29,7 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Number of records read ahead. It is small because each value can have the maximum size.
+/// Number of records that the restore reads ahead of its writes. It is small because each value can be as large as
+/// `MAX_VALUE_BYTES`.
 const READ_AHEAD: usize = 64;
 const _: () = assert!(
     READ_AHEAD * MAX_VALUE_BYTES <= 64 * 1024 * 1024,

@@ -30,7 +30,7 @@ pub(super) struct BenchPlan {
     pub(super) read: ReadArgs,
 }
 
-/// Maximum recorded time. Longer times are clamped to it, which bounds the memory of a histogram.
+/// Maximum duration that a histogram records. Longer durations are clamped to it, which bounds the histogram's memory.
 const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Histogram of times in microseconds, with three significant digits.

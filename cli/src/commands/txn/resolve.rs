@@ -89,8 +89,8 @@ async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, C
 
 /// Returns the recorded decision, if there is one.
 ///
-/// Check this before resolving at a home group that the user named. A group that is not the home would report an abort,
-/// even if the transaction committed.
+/// Call this before resolving the transaction in a group that the user named as its home group. If that group is not
+/// the home group, it reports an abort even for a committed transaction.
 async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcome> {
     let outcome = client.transaction_outcome(id).within(LOOK_UP_WITHIN).await.ok()?;
     let is_decided = matches!(

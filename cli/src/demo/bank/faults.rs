@@ -166,8 +166,8 @@ async fn watch(client: Client, until: u64) -> InDoubtStatistics {
 
 /// Result of waiting for pending transactions after the load has ended.
 pub(super) struct SettledBank {
-    /// Number of transactions that are in doubt or not resolved everywhere, plus the number of groups that did not
-    /// answer.
+    /// Number of transactions that are in doubt or not yet resolved in all participants, plus the number of groups that
+    /// did not answer.
     pub(super) pending: usize,
     pub(super) took: Duration,
 }

@@ -145,7 +145,8 @@ pub(super) async fn run(
     })
 }
 
-/// Connects to the bank's router. The client switches to the first router when the bank's router has stopped.
+/// Connects a client to the router that the bank demo added. The client falls back to the cluster's first router when
+/// the added router stops.
 async fn connect_both(cluster: &LocalCluster, router: SocketAddr) -> Result<Client, CliError> {
     let config = Config::new(router.to_string())
         .or(cluster.router_address().to_string())

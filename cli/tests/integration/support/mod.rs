@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 pub const FULCRUM: &str = env!("CARGO_BIN_EXE_fulcrum");
-/// Generous, because test machines can be overloaded.
+/// The timeout is long because test machines can be overloaded.
 pub const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// A `fulcrum dev` process. Dropping it kills the process.

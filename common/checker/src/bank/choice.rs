@@ -1,4 +1,5 @@
-//! Searches for the transfers that explain a difference of balances. Each transfer counts completely or not at all.
+//! Searches for a subset of transfers that explains the difference between observed and expected balances. Each
+//! transfer counts completely or not at all.
 //!
 //! This is a multidimensional subset-sum problem. It takes exponential time in general, but is easy while few transfers
 //! are in flight or have an unknown outcome. A step budget limits the search, so the result can be "undecided".
@@ -19,11 +20,11 @@ pub(super) struct Move {
 /// Result of the search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// Some of the moves explain the difference. Contains their indices.
+    /// A subset of the transfers explains the balance difference. Contains their indices.
     Made(Vec<usize>),
-    /// No subset of the moves explains the difference.
+    /// No subset of the transfers explains the balance difference.
     Impossible,
-    /// The budget was used up.
+    /// The search used up its step budget without a result.
     Undecided,
 }
 
@@ -47,12 +48,12 @@ pub(super) fn choose(difference: &[i128], moves: &[Move], budget: u64) -> Choice
 
 struct ChoiceSearch<'a> {
     moves: &'a [Move],
-    /// For each account, the indices of the moves that involve it.
+    /// For each account, the indices in `moves` of the transfers that involve the account.
     of: Vec<Vec<usize>>,
-    /// The remaining difference of each account.
+    /// For each account, the part of its balance difference that the chosen transfers do not explain yet.
     missing: Vec<i128>,
-    /// The total amount that undecided moves can add to each account. `can_take` is the total that they can remove from
-    /// it.
+    /// For each account, the total amount that undecided transfers can add. `can_take` is the total that they can
+    /// remove.
     can_bring: Vec<i128>,
     can_take: Vec<i128>,
     undecided: Vec<bool>,
@@ -82,7 +83,7 @@ impl<'a> ChoiceSearch<'a> {
         search
     }
 
-    /// Whether the moves of this account alone can produce its difference.
+    /// Whether some subset of this account's transfers produces its balance difference, ignoring all other accounts.
     fn is_reachable(&self, account: usize) -> bool {
         let mut sums = HashSet::from([0]);
         for &n in &self.of[account] {
@@ -97,8 +98,8 @@ impl<'a> ChoiceSearch<'a> {
         sums.contains(&self.missing[account])
     }
 
-    /// Decides one move after another and backtracks when an account can no longer be balanced. Returns `None` if the
-    /// budget is used up.
+    /// Includes or excludes one transfer after another, and backtracks when an account can no longer be balanced.
+    /// Returns `None` if the step budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut decided: Vec<(usize, bool)> = Vec::new();
         while let Some(account) = self.tightest() {
@@ -123,14 +124,14 @@ impl<'a> ChoiceSearch<'a> {
         Some(true)
     }
 
-    /// The unbalanced account with the fewest undecided moves.
+    /// Returns the unbalanced account with the fewest undecided transfers.
     fn tightest(&self) -> Option<usize> {
         let left = |account: &usize| self.of[*account].iter().filter(|n| self.undecided[**n]).count();
         let unbalanced = (0..self.missing.len()).filter(|&account| self.missing[account] != 0);
         unbalanced.min_by_key(left)
     }
 
-    /// Includes or excludes a move. Returns whether both its accounts can still be balanced.
+    /// Includes or excludes transfer `n`. Returns whether both its accounts can still be balanced.
     fn decide(&mut self, n: usize, make: bool) -> bool {
         let one = self.moves[n];
         self.undecided[n] = false;
@@ -156,7 +157,7 @@ impl<'a> ChoiceSearch<'a> {
         }
     }
 
-    /// Whether the account's remaining difference lies within what the undecided moves can add or remove.
+    /// Whether the account's remaining balance difference lies within what the undecided transfers can add or remove.
     fn can_balance(&self, account: usize) -> bool {
         let missing = self.missing[account];
         -self.can_take[account] <= missing && missing <= self.can_bring[account]

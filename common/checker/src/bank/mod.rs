@@ -33,7 +33,8 @@ use std::collections::{BTreeMap, BinaryHeap, HashSet};
 const BUDGET: u64 = 200_000;
 /// Maximum number of search steps for optional results, such as a more precise explanation.
 const SMALL_BUDGET: u64 = 1_000;
-/// After this many undecided statements, the remaining ones get only the small budget.
+/// After this many statements without a verdict, the search uses only `SMALL_BUDGET` steps for each remaining
+/// statement.
 const UNDECIDED_MAX: usize = 10;
 /// Maximum number of transfers that are tested as the cause of a violation. The newest are tested first.
 const SUSPECTS: usize = 500;
@@ -52,11 +53,12 @@ pub struct Report {
     pub transfers: usize,
     /// Number of transfers with an unknown outcome that some statement proves to be applied.
     pub observed_unknown: usize,
-    /// Maximum number of open transfers during one statement.
+    /// Maximum number of open transfers during one statement. An open transfer may or may not be visible to the
+    /// statement.
     pub open_at_most: usize,
-    /// The first statements that cannot be explained.
+    /// Violations for the first statements whose balances no set of transfers explains.
     pub violations: Vec<Violation>,
-    /// Number of further statements that cannot be explained.
+    /// Number of further statements with unexplained balances, beyond those in `violations`.
     pub more: usize,
     /// Statements for which the search reached no decision.
     pub undecided: Vec<String>,
@@ -78,7 +80,8 @@ struct Judge<'a> {
     ledger: &'a Ledger,
     /// Balances after all settled transfers: those known to be applied before the current statement began.
     settled: Vec<i128>,
-    /// Transfers that are not settled, by start time and index in the ledger. Failed transfers are not included.
+    /// Transfers that are not yet known to be applied, keyed by start time and index in the ledger. Failed transfers
+    /// are not included.
     open: BTreeMap<(u64, usize), Move>,
     /// The time by which each transfer is known to be applied: its acknowledgement, or the end of a statement that
     /// proves it.
@@ -262,7 +265,8 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// Property name, description, and the errors in the balances of source and destination, as multiples of the amount.
+/// One way in which a transfer can be executed incorrectly. The fields are the violated property, a description, and
+/// the resulting errors in the source and destination balances. The errors are multiples of the transfer's amount.
 type PossibleError = (&'static str, &'static str, i128, i128);
 
 const fn possible_errors(is_open: bool, outcome: TransactionOutcome) -> &'static [PossibleError] {

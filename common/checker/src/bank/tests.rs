@@ -1,5 +1,5 @@
-//! Tests the bank checker with every kind of violation, with small random ledgers compared to the definition, and with
-//! large ledgers.
+//! Tests the bank checker on every kind of violation and on large ledgers. Also compares it with a brute-force check on
+//! small random ledgers.
 
 use super::*;
 use crate::testing::Rng;
@@ -57,7 +57,8 @@ impl BankOperation {
         self.returned.is_some_and(|end| end < other.invoked)
     }
 
-    /// Same as `precedes`, but returns false unless at least one of the two operations is a statement.
+    /// Whether this operation ended before `other` started, and at least one of the two is a statement (a read of all
+    /// balances).
     fn precedes_around_statement(&self, other: &Self) -> bool {
         let is_statement = |o: &Self| matches!(o.call, Call::Statement { .. });
         self.precedes(other) && (is_statement(self) || is_statement(other))
@@ -306,8 +307,8 @@ fn has_an_order_by(operations: &[BankOperation], precedes: Precedes) -> bool {
     )
 }
 
-/// Creates transfers and statements that take effect between their start and end. With `wrong`, some outcomes are
-/// incorrect.
+/// Creates random transfers and statements (reads of all balances). Each takes effect between its start and its end. If
+/// `wrong` is true, some recorded outcomes are incorrect.
 fn random(rng: &mut Rng, statements: u64, wrong: bool) -> Vec<BankOperation> {
     let mut planned = Vec::new();
     for n in 0..2 + rng.below(4) + statements {

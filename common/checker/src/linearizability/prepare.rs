@@ -15,8 +15,8 @@ pub(super) struct Op {
     /// The time by which the operation must have taken effect. `None` for a write with an unknown outcome.
     pub(super) deadline: Option<u64>,
     pub(super) action: Action,
-    /// For a write with an unknown outcome: an earlier identical write. The two are interchangeable, so the earlier one
-    /// goes first.
+    /// Index of an earlier identical write, if both writes have an unknown outcome. The two are interchangeable, so the
+    /// search applies the earlier one first.
     pub(super) twin: Option<u32>,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Prepared {
     pub(super) ranked: Vec<Index>,
 }
 
-/// Two writes with the same version, as indices in the history.
+/// Two writes that have the same version: their indices in the history, and that version.
 pub(super) struct SharedVersion(pub(super) usize, pub(super) usize, pub(super) Index);
 
 /// Prepares the operations at the history indices `places` for the search. Skips operations that the linearizability
@@ -100,9 +100,9 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Collects the evidence from all operations that took effect, and from each unknown-outcome write that another
-    /// operation may depend on. Ignores the remaining unknown-outcome writes, because a valid order stays valid without
-    /// them.
+    /// Collects the values and versions that operations observed or required. Includes all operations that took effect,
+    /// and each unknown-outcome write that another operation may depend on. Ignores the remaining unknown-outcome
+    /// writes, because a valid order stays valid without them.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));
         loop {
@@ -219,8 +219,8 @@ fn rank(ops: &mut [Op]) -> Result<Vec<Index>, SharedVersion> {
     Ok(order.into_iter().map(|(version, _)| version).collect())
 }
 
-/// Gives one common value to all unknown-outcome writes whose values never appear in a response. This makes these
-/// writes interchangeable.
+/// Assigns one shared value to all unknown-outcome writes whose values never appear in a response. The search can then
+/// treat these writes as interchangeable.
 fn merge_unseen_values(ops: &mut [Op], evidence: &Evidence) {
     let mut unseen = None;
     for op in ops.iter_mut().filter(|o| o.deadline.is_none()) {

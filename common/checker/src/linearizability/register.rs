@@ -97,8 +97,8 @@ impl State {
         })
     }
 
-    /// Returns the state in which `condition` holds. This may determine an unknown version. Returns `None` if the
-    /// condition cannot hold.
+    /// Returns this state if `condition` can hold in it, otherwise `None`. If the state's version is unknown, a version
+    /// condition sets it.
     fn require(self, condition: Option<Condition>, ranked: &[Index]) -> Option<State> {
         match condition {
             None => Some(self),

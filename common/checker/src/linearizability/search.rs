@@ -31,7 +31,7 @@ pub(super) struct Configuration {
     pub(super) state: State,
     /// Open operations that have taken effect. Ranked writes are not listed here, because `state.rank` counts them.
     done: Vec<u32>,
-    /// Unranked writes with unknown outcomes that have taken effect.
+    /// Writes with an unknown outcome and an unknown version that have taken effect.
     spent: Vec<u32>,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum Ending {
     Exhausted { place: usize },
 }
 
-/// The point at which no configuration was left.
+/// Describes where the search failed: the operation that no order explains, and its context.
 pub(super) struct Stuck {
     /// The operation that cannot be explained, as an index in the history.
     pub(super) place: usize,
@@ -129,8 +129,8 @@ struct Searcher<'a> {
 }
 
 impl Searcher<'_> {
-    /// Returns all configurations that can follow from the given ones once `target` has ended. Returns `None` if the
-    /// budget is used up.
+    /// Extends the configurations in `from` in every possible way until operation `target` has taken effect, and
+    /// returns the results. Returns `None` if the search budget is used up.
     fn finish(&mut self, target: u32, from: Vec<Configuration>) -> Option<Vec<Configuration>> {
         let mut reached = Vec::new();
         let mut visited: HashSet<Configuration> = HashSet::new();
@@ -157,8 +157,8 @@ impl Searcher<'_> {
         Some(undominated(reached, &self.prepared.ops))
     }
 
-    /// Removes `ended` from the open operations. Also removes ranked writes with unknown outcomes that have taken
-    /// effect in all configurations.
+    /// Removes `ended` from the open operations. Also removes each write that has a known version and an unknown
+    /// outcome, if it has taken effect in all configurations.
     fn close(&mut self, ended: u32, configurations: &[Configuration]) {
         let passed = configurations.iter().map(|c| c.state.rank).min().unwrap_or(0);
         let ops = &self.prepared.ops;
@@ -199,7 +199,8 @@ impl Searcher<'_> {
         }
     }
 
-    /// Returns an open operation that saw a version which has already been replaced in this configuration.
+    /// Returns an open operation that can no longer take effect in this configuration, because the version that it read
+    /// has already been overwritten.
     fn hopeless_in(&self, configuration: &Configuration) -> Option<u32> {
         let state = configuration.state;
         let too_late = |version| version <= state.floor && state.version != Some(version);
@@ -228,8 +229,8 @@ impl Searcher<'_> {
         successors
     }
 
-    /// Applies the open operations that an optional write (see `is_optional`) has made possible. The write changed the
-    /// state from `before` to `after`.
+    /// Adds a successor for each open operation that is illegal in `before` but legal in `after`. `after` is the result
+    /// of an optional write (see `is_optional`).
     fn serve_the_needy(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
         for op in self.untaken(after) {
             if !matches!(self.step(before, op), Transition::Illegal) {

@@ -200,7 +200,7 @@ struct Atomic {
     version: u64,
     unique: bool,
     versions: bool,
-    /// One operation in this many gets no response.
+    /// On average, one in every `unanswered` operations gets no response.
     unanswered: u64,
 }
 

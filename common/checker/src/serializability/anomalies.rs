@@ -5,7 +5,7 @@ use super::*;
 use crate::testing::transaction;
 use crate::transactions::Transaction;
 
-/// Default times of a transaction. All transactions overlap unless a test gives other times.
+/// Default start and end time of a transaction. All transactions overlap unless a test gives other times.
 const ALL_ALONG: (u64, u64) = (0, 100);
 
 fn during(steps: &str) -> Transaction {
@@ -166,7 +166,8 @@ fn a_long_fork_is_found() {
 
 #[test]
 fn a_long_fork_is_reported_without_the_cycles_around_it() {
-    // The closed path from #0 through the long fork visits #1 twice, so it is not a simple cycle.
+    // Transactions #1 to #5 form a long fork. The closed path from #0 through them visits #1 twice, so the checker must
+    // report only the inner cycle.
     let component = [
         during("p= q=1"),
         during("p+1 r+1 s=1 t="),

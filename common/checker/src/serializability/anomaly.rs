@@ -15,7 +15,7 @@ pub enum Anomaly {
     Internal,
     /// Two reads of a list disagree on the order of its elements.
     IncompatibleOrders,
-    /// A transaction has seen an intermediate state of another one: a list that ends with an append that was not the
+    /// A transaction read an intermediate state of another transaction: the list ends with an element that was not the
     /// writer's last append to that key.
     IntermediateRead,
     /// A later read of the list lacks an acknowledged append.

@@ -23,7 +23,8 @@ const STARTS: usize = 16;
 /// counted.
 const LATE_ENDS: usize = 64;
 
-/// A cycle. Each edge starts where the previous one ends. If real time closes the cycle, that last edge is omitted.
+/// A cycle of dependencies. Each edge starts where the previous one ends. For a real-time violation, `edges` omits the
+/// real-time edge that closes the cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Cycle {
     pub(super) anomaly: Anomaly,
@@ -57,13 +58,13 @@ pub(super) fn find(graph: &Graph, transactions: &[Transaction]) -> Found {
     found
 }
 
-/// A node, and whether the path entered it by an rw edge.
+/// A node on a search path, and whether the path reached the node through an rw edge.
 type PathNode = (usize, bool);
 
 struct CycleSearch<'a> {
     graph: &'a Graph,
-    /// How the search last reached each `PathNode`: the number of the search, the index of the edge, and whether the
-    /// path had entered the previous node by an rw edge.
+    /// Back pointers of the path search, one per `PathNode`. Each holds the number of the last search that visited the
+    /// node, the index of the incoming edge, and whether the edge before that one was an rw edge.
     reached: Vec<(u32, usize, bool)>,
     number: u32,
     budget: u64,
@@ -120,7 +121,8 @@ impl<'a> CycleSearch<'a> {
         best
     }
 
-    /// Returns the shortest cycle with one rw edge, or a lost update between two appends that no read has seen.
+    /// Returns the shortest cycle with exactly one rw edge. May also return a lost update with two rw edges: two
+    /// transactions read the same list and appended elements that no read has seen.
     fn with_one_rw(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for edge in rw {
@@ -234,8 +236,8 @@ pub(super) fn name(edges: &[Edge]) -> Anomaly {
         .collect();
     let count = rw.iter().filter(|is_rw| **is_rw).count();
     let behind_each_other = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
-    // If two appends appear in no read, either of them can be the first. Several rw edges on one key are then
-    // equivalent to one rw edge and some ww edges.
+    // If two appends appear in no read, either of them may have come first. A cycle with several rw edges on one key
+    // therefore counts as a cycle with one rw edge and some ww edges, which is a lost update.
     let writes_one_key = || edges.iter().all(|e| e.key == edges[0].key && e.kind != Kind::Wr);
     match count {
         0 if edges.iter().any(|e| e.kind == Kind::Wr) => Anomaly::CircularInformationFlow,
@@ -247,7 +249,8 @@ pub(super) fn name(edges: &[Edge]) -> Anomaly {
     }
 }
 
-/// Merges the two halves of each rw edge that passes through a key's extra node (see `Kind::Unseen`).
+/// Removes the per-key helper nodes from a cycle. An rw edge into a helper node and the `Kind::Unseen` edge out of it
+/// become one rw edge.
 fn joined(edges: &[Edge]) -> Vec<Edge> {
     let first = edges.iter().position(|e| e.kind != Kind::Unseen).unwrap_or(0);
     let mut joined: Vec<Edge> = Vec::with_capacity(edges.len());
@@ -292,9 +295,9 @@ fn against_real_time(
             found.more_late += 1;
             continue;
         };
-        // Do not mark the transaction that began later, because it may also have missed the writes of other
-        // transactions. Mark the rest of the cycle, so that violations through those transactions count as the same
-        // finding.
+        // Mark the transactions of this cycle as reported, so that further violations through them are not reported
+        // again. Skip the transaction that began later, because it may also have missed the writes of other
+        // transactions.
         for edge in &edges {
             shown[edge.to] = true;
         }
@@ -324,8 +327,8 @@ fn latest_begins(graph: &Graph, transactions: &[Transaction], tangles: &Tangles)
 }
 
 impl CycleSearch<'_> {
-    /// For a reversed graph: returns the shortest path from `place` to a node that satisfies `is_goal`, as edges of the
-    /// original graph.
+    /// Returns the shortest path to `place` from a node that satisfies `is_goal`, as edges of the original graph. The
+    /// search runs backwards from `place`, so `self` must hold the reversed graph.
     fn back_to(&mut self, place: usize, is_goal: impl Fn(usize) -> bool) -> Option<Vec<Edge>> {
         self.number += 1;
         self.reached[2 * place].0 = self.number;

@@ -31,7 +31,8 @@ impl Findings {
         }
     }
 
-    /// Counts one more violation. Returns whether it should be explained.
+    /// Counts one more violation of this anomaly. Returns whether it is among the first `EXPLAINED` violations, which
+    /// get an explanation.
     fn count(&mut self, anomaly: Anomaly) -> bool {
         let count = self.counts.entry(anomaly).or_default();
         *count += 1;

@@ -1,7 +1,7 @@
 //! The dependency graph: ww, wr and rw edges of all keys, and their strongly connected components.
 //!
 //! An append that no read has seen comes after every list that was read. Every reader of the longest list needs an edge
-//! to each such append. These edges pass through one extra node per key, so that the number of edges grows only
+//! to each such append. These edges pass through one helper node per key, so that the number of edges grows only
 //! linearly.
 
 use super::order::Order;
@@ -16,7 +16,8 @@ pub(super) enum Kind {
     Wr,
     /// The first transaction read the list and did not see an append of the second.
     Rw,
-    /// The second half of an rw edge: from a key's extra node to a transaction whose append no read has seen.
+    /// The second half of an rw edge that passes through a per-key helper node. It leads from the helper node to a
+    /// transaction whose append no read has seen.
     Unseen,
 }
 
@@ -46,8 +47,8 @@ pub(super) struct Edge {
     pub(super) version: usize,
 }
 
-/// The edges, sorted by source node. The first nodes are the transactions, by their index in the history. The nodes of
-/// the keys follow.
+/// The dependency graph, stored as a list of edges sorted by source node. Transactions are the first nodes, numbered by
+/// their index in the history. One helper node per key follows.
 #[derive(Debug)]
 pub(super) struct Graph {
     pub(super) transactions: usize,
@@ -142,9 +143,9 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
             None => {}
         }
     }
-    // A transaction that read the longest list and has an unseen append cannot use the extra node, because it would
-    // then depend on itself. It gets direct edges instead. Two such transactions must each precede the other, which is
-    // already a violation, so edges from the first two are enough.
+    // These transactions read the longest list and also appended an element that no read has seen. They get direct rw
+    // edges, because a path through the key's helper node would make each depend on itself. Two such transactions
+    // already form a cycle, so edges from the first two are enough.
     for &reader in both.iter().take(2) {
         for &(writer, _) in &order.unobserved {
             add(reader, writer, Kind::Rw, last);

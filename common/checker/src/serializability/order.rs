@@ -90,8 +90,8 @@ impl<'a> KeyJudge<'a, '_> {
         }
     }
 
-    /// Returns the lists with impossible elements removed. If the longest list contains no impossible element, its
-    /// prefixes need no check.
+    /// Returns the lists without impossible elements: those that were never appended, appear twice or belong to a
+    /// failed transaction. If the longest list contains none, its prefixes need no check.
     fn clean(&mut self, reads: &[(usize, &'a [Element])]) -> Vec<(usize, Cow<'a, [Element]>)> {
         let mut reported = HashSet::new();
         let mut clean: &[Element] = &[];
@@ -160,7 +160,7 @@ impl<'a> KeyJudge<'a, '_> {
         self.report(Anomaly::IncompatibleOrders, vec![other.0, longest.0], why);
     }
 
-    /// Finds reads whose list ends with an append that was not its writer's last append to this key.
+    /// Reports intermediate reads: the list ends with an element after which the same writer appended more to this key.
     fn intermediate_reads(
         &mut self,
         uses: &Uses<'a>,

@@ -39,7 +39,7 @@ struct Workload {
     store: Isolation,
     keys: u64,
     steps: u64,
-    /// One transaction in this many has an unknown outcome.
+    /// On average, one in every `unknown` transactions has an unknown outcome.
     unknown: u64,
 }
 
@@ -140,7 +140,7 @@ impl Workload {
         }
     }
 
-    /// Returns a list as a lagging replica may have it.
+    /// Simulates a read from a lagging replica: one time in three, drops the last one or two elements of `list`.
     fn lagging(&mut self, list: &[Element]) -> Vec<Element> {
         let lag = if self.rng.one_in(3) { 1 + self.rng.below(2) } else { 0 };
         list[..list.len().saturating_sub(usize::try_from(lag).expect("small"))].to_vec()
@@ -316,8 +316,8 @@ fn assert_is_cycle(cycle: &Cycle, graph: &Graph, transactions: &[Transaction]) {
     }
 }
 
-/// Creates transactions as a simulated serial store would run them. New keys replace old ones, so that lists stay
-/// short. About `open` transactions overlap.
+/// Generates `count` transactions of a simulated serial store. The set of keys changes every `list` transactions, so
+/// that lists stay short. About `open` transactions overlap at any time.
 fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
     let mut rng = Rng(7);
     let mut state = Lists::new();
@@ -421,7 +421,8 @@ fn a_history_with_one_large_component_is_checked_within_5_s() {
         seen.truncate(seen.len() / 2);
     }
     for transaction in &mut transactions {
-        // All transactions read this key, and no read sees the appends to it. This connects all transactions.
+        // Every transaction reads one shared key as empty, and every tenth also appends to it. The resulting rw edges
+        // create one large strongly connected component.
         let key = Workload::key(u64::MAX);
         transaction.steps.push(Step::Read { key, seen: Vec::new() });
     }

@@ -1,4 +1,5 @@
-//! Derives the external reads and appends of each transaction, and determines which transactions took effect.
+//! Derives each transaction's appends and external reads (reads without its own appends), and determines which
+//! transactions took effect.
 //!
 //! Within a transaction, a read also sees the transaction's own appends. Removing these appends gives the *external*
 //! read: the list as it was before the transaction. A serial order must explain external reads and appends.
@@ -16,11 +17,11 @@ pub(super) struct Touch<'a> {
     pub(super) appended: Vec<Element>,
     /// The list before the transaction, if it was read.
     pub(super) read: Option<&'a [Element]>,
-    /// A contradiction between the transaction's own steps.
+    /// Describes how the transaction's own steps on this key contradict each other, if they do.
     inconsistency: Option<String>,
 }
 
-/// The history by transaction and key.
+/// The history, indexed by transaction and by key.
 #[derive(Debug)]
 pub(super) struct Views<'a> {
     pub(super) keys: Vec<&'a TransactionKey>,

@@ -59,7 +59,8 @@ async fn keyspaces_configurations_and_leases_are_stored_in_etcd() {
     assert_eq!(dropped, Ok(CasResult::Dropped));
 }
 
-/// The watch of `ClusterStore` must survive an outage, and a compaction of changes that it has not received.
+/// The watch of `ClusterStore` must keep working after an etcd outage, even if etcd compacts changes that the watch has
+/// not received yet.
 #[tokio::test]
 async fn a_watch_continues_after_an_outage_and_a_compaction() {
     let Some(mut etcd) = Etcd::start().await else { return };

@@ -80,7 +80,8 @@ async fn breaking() -> String {
             tokio::spawn(async move {
                 let mut bytes = [0; 4096];
                 let mut came = 0;
-                // The first bytes are only the HTTP/2 preface.
+                // Read 200 bytes before closing, because the first bytes are only the HTTP/2 preface and not yet the
+                // request.
                 while came < 200 {
                     match stream.read(&mut bytes).await {
                         Ok(read) if read > 0 => came += read,
@@ -157,7 +158,7 @@ async fn calls_watches_and_leases_work_again_after_an_outage() {
     unavailable(store.get("/a").await);
 
     etcd.start_again().await;
-    // The first calls can still use the broken connection.
+    // Retry, because the first calls after etcd's restart may still use the old, broken connection.
     let mut tries = 0;
     while store.keep_alive(lease).await.is_err() {
         tries += 1;

@@ -21,7 +21,7 @@ async fn guarded(arguments: &[&str]) -> Option<Etcd> {
     Some(etcd)
 }
 
-/// Arguments for signed tokens that are valid for `ttl`.
+/// Returns the value of etcd's `--auth-token` option for JWT tokens that are valid for `ttl`.
 fn signed_tokens(folder: &std::path::Path, ttl: &str) -> String {
     let key = folder.join("token.key");
     std::fs::write(&key, "a key of these tests").unwrap();
@@ -59,7 +59,7 @@ async fn calls_succeed_with_stale_tokens(
     make_stale().await;
     let mut changes = store.watch("/", revision).await.unwrap();
     assert_eq!(next(&mut changes).await.unwrap().revision(), revision);
-    // An open watch survives a stale token.
+    // A watch that is already open must keep delivering changes after its token becomes stale.
     make_stale().await;
     let revision = put(store, "/a", "2").await;
     assert_eq!(next(&mut changes).await.unwrap().revision(), revision);
@@ -95,7 +95,7 @@ async fn an_expired_token_is_renewed() {
     };
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
-    // The lifetime of a signed token has a resolution of 1 s.
+    // Wait 2.1 s so that the token has certainly expired. JWT expiry times have a resolution of 1 s.
     calls_succeed_with_stale_tokens(&store, &etcd, lease, async || {
         tokio::time::sleep(Duration::from_millis(2100)).await;
     })
@@ -130,7 +130,7 @@ async fn a_token_that_etcd_lost_in_a_restart_is_renewed() {
     etcd.stop();
     etcd.start_again().await;
     let mut tries = 0;
-    // The first calls can still use the broken connection.
+    // Retry, because the first calls after etcd's restart may still use the old, broken connection.
     while let Err(error) = store.keep_alive(lease).await {
         assert!(!matches!(error, MetadataError::NoSuchLease { .. }), "{error}");
         tries += 1;

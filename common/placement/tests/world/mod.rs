@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    /// As [`World::new`], with groups that elect their primaries by votes.
+    /// Like [`World::new`], but simulates `raft` groups, which elect their primaries by majority vote.
     pub fn voting(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
         let mut world = Self::new(nodes, zones, groups, wanted);
         for group in world.cluster_state.groups.values_mut() {
@@ -198,7 +198,7 @@ impl World {
         }
     }
 
-    /// Checks rules that no effect may break.
+    /// Asserts that `effect` violates none of the placement invariants.
     fn check(&self, effect: &Effect) {
         let Effect::Place {
             group,
@@ -240,8 +240,8 @@ impl World {
         }
     }
 
-    /// Checks the limits on rebuilds: the number of concurrent rebuilds, one per receiving node, and none on a node
-    /// where a learner is already catching up.
+    /// Asserts the limits on rebuilds: the cluster-wide maximum, and at most one per receiving node. A node on which a
+    /// learner is already catching up must not receive a rebuild.
     fn check_rebuilds(&self, effects: &[Effect]) {
         let mut receivers = BTreeSet::new();
         for effect in effects {

@@ -17,7 +17,7 @@ use std::sync::{PoisonError, RwLock};
 struct Restorable {
     inner: Arc<RwLock<EmbeddedMetadata>>,
     restored: Arc<tokio::sync::watch::Sender<()>>,
-    /// If set, the store that replaces `inner` when the next watch begins.
+    /// If set, this store replaces `inner` when the next watch starts. This simulates a restore at that moment.
     at_next_watch: Arc<RwLock<Option<EmbeddedMetadata>>>,
 }
 
@@ -97,8 +97,8 @@ impl World {
         }
     }
 
-    /// Creates a store that contains the test token, and starts a watch that feeds the guard. The store has a higher
-    /// revision than any snapshot in these tests.
+    /// Creates a metadata store that contains the test token, and starts a watch that sends token updates to the guard.
+    /// Extra writes raise the store's revision above that of any snapshot in these tests.
     async fn followed(&self) -> (Restorable, ClusterStore) {
         let metadata = Restorable::new(memory());
         let store = open(metadata.clone()).await;
@@ -113,7 +113,7 @@ impl World {
         (metadata, store)
     }
 
-    /// Waits until the token is accepted (if `good`) or rejected (otherwise).
+    /// Waits until the guard accepts the test token if `good` is true, or rejects it if `good` is false.
     async fn until(&self, good: bool) {
         let waiting = async {
             while self.reported(Some(&self.bearer())).await.is_none() != good {
@@ -179,7 +179,8 @@ async fn a_restore_between_listing_and_watching_is_detected() {
 async fn tokens_stay_valid_while_the_store_is_empty_but_not_after_its_restore() {
     let world = World::new(true);
     let (metadata, _store) = world.followed().await;
-    // A store without a cluster map has no information about tokens, so the known ones stay valid.
+    // Restore a completely empty store. Without a cluster map it has no information about tokens, so the guard must
+    // keep accepting the known token.
     metadata.restore(memory());
     tokio::time::sleep(Duration::from_secs(30)).await;
     world.until(true).await;

@@ -25,7 +25,7 @@ impl StoreCopy {
         entry.lease.is_none() && !entry.key.starts_with(&keys.rollback())
     }
 
-    /// Applies a change. Returns whether the copy must be written to disk soon.
+    /// Applies a watch event to this copy. Returns whether the copy must be written to disk soon.
     pub(super) fn apply(&mut self, keys: &Keys, event: &WatchEvent) -> bool {
         if event.revision() <= self.revision && revision_of(self.get(event.key())) >= event.revision() {
             return false;
@@ -54,17 +54,16 @@ impl StoreCopy {
         is_newer
     }
 
-    /// Returns the number of repairs and the revision. The newer of two copies has the greater pair. The revision alone
-    /// is not sufficient: after a forced repair, the store's revision can be lower than that of the copy on a node that
-    /// did not report.
+    /// Returns the pair (number of repairs, revision). The newer of two copies has the greater pair. The revision alone
+    /// is not enough: a forced repair can leave the store at a lower revision than the copy of a node that was down.
     pub(super) fn version(&self, keys: &Keys) -> (u64, Revision) {
         (count(self.get(&keys.repairs())), self.revision)
     }
 
     /// Merges two copies. The newer copy decides which keys exist.
     ///
-    /// For keys that can change during a rollback, the newest value wins. There is one exception: if a repair happened
-    /// between the two copies, the group configurations in the older copy are obsolete.
+    /// For keys that stay writable during a rollback, the value with the higher revision wins. The exception is a
+    /// repair between the two copies: the group configurations in the older copy are then obsolete and ignored.
     pub(super) fn merge(&self, keys: &Keys, other: &Self) -> Self {
         let (newer, older) = match other.version(keys) > self.version(keys) {
             true => (other, self),
@@ -77,8 +76,8 @@ impl StoreCopy {
             if is_group && is_before_repair {
                 continue;
             }
-            // A node can join during a rollback, so its keys may be missing in the newer copy. Groups cannot be created
-            // during a rollback.
+            // Keep a key that only the older copy has if it was written during the rollback, for example by a node that
+            // joined. This excludes group keys, because groups cannot be created during a rollback.
             let is_new = entry.mod_revision > newer.revision && !is_group;
             if is_new || newer.get(&entry.key).is_some() {
                 merged.put_newer(entry);

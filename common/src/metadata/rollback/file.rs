@@ -1,4 +1,5 @@
-//! The copy of the metadata on a shard-node's disk, together with the node's witness counter.
+//! The file with a shard-node's copy of the metadata. It also holds the node's witness, a counter that the node
+//! increments in the store to detect rollbacks.
 //!
 //! Content of the [checked file](checked_file): witness (8 bytes, little-endian), encoded copy.
 

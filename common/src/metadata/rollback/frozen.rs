@@ -1,13 +1,14 @@
-//! The metadata during a rollback: the saved copy, plus later changes.
+//! Serves the metadata while the store is rolled back. Callers see the newest copy that a process has saved in the
+//! store, plus later changes.
 //!
 //! Groups must be able to fail over, and nodes must be able to start. Group configurations, claims of data directories
 //! and disk versions can therefore change. The store keeps the new values under `rollback/changes/`, and the repair
 //! writes them back. Everything else is frozen: the cluster map, tokens and placement.
 //!
 //! A group's configuration can change only after all members of its in-sync set have reported their copies of the
-//! metadata. One member may know a newer configuration. Without that report, a node with an old copy could take over a
-//! group that has failed over since the copy was made. Groups in `raft` and `paxos` need no such protection once they
-//! have a primary. They elect the primary by votes, and the store holds only a copy of their configuration.
+//! metadata, because any member may know a newer configuration. Otherwise, a node with an old copy could take over a
+//! group that has failed over since. Groups in `raft` and `paxos` are exempt once they have a primary. They elect the
+//! primary by votes, and the store holds only a copy of their configuration.
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 
@@ -24,17 +25,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A detected rollback, with the metadata that callers read instead of the rolled back store.
+/// A detected rollback of the metadata store. It holds the copy of the metadata that callers read until the store is
+/// repaired.
 #[derive(Debug)]
 pub(super) struct Rollback {
     pub(super) reason: String,
     /// The store belongs to another cluster. A repair is impossible.
     pub(super) is_other_cluster: bool,
-    /// The rollback mark and its revision. `None` if this process could not write the mark. The process then uses only
-    /// its own copy.
+    /// The record that marks the store as rolled back, and its revision. `None` if this process could not write that
+    /// record. The process then uses only its own copy of the metadata.
     mark: Option<(Mark, Revision)>,
     copy: StoreCopy,
-    /// The mark has changed, so the store must be checked again.
+    /// Set when the rollback mark in the store may have changed. The next call then checks the store again.
     is_stale: AtomicBool,
 }
 
@@ -142,8 +144,8 @@ impl Rollback {
         Ok(Listing { revision, entries })
     }
 
-    /// Applies a transaction. Returns an error if it changes a frozen key. If the mark has changed, the transaction
-    /// reports a failed comparison.
+    /// Applies a transaction while the store is rolled back. Returns an error if it writes a key that is read-only
+    /// until the repair. Returns `TxnOutcome::Failed` if the rollback mark has changed.
     pub(super) async fn txn(
         &self,
         store: &dyn Metadata,
@@ -192,10 +194,11 @@ impl Rollback {
         }
     }
 
-    /// Translates a caller's comparison into one for the store.
+    /// Translates a caller's comparison into a comparison on the key under `rollback/changes/`, where changes are
+    /// stored during a rollback.
     ///
-    /// Returns `None` if the comparison does not hold. Returns `Some(None)` if it holds and the key is frozen, so the
-    /// store need not check it.
+    /// Returns `None` if the comparison does not hold. Returns `Some(None)` if it holds and the key is read-only during
+    /// the rollback, so that the store need not check it.
     async fn to_stored(
         &self,
         store: &dyn Metadata,
@@ -215,8 +218,8 @@ impl Rollback {
         Ok(holds.then_some(Some(Compare { key, mod_revision })))
     }
 
-    /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Voting groups are
-    /// exempt, because their versions show which configuration is the newest.
+    /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Groups in `raft` and
+    /// `paxos` are exempt, because they assign their own versions, which show the newest configuration.
     async fn check_members(
         &self,
         store: &dyn Metadata,
@@ -269,8 +272,8 @@ impl Rollback {
 
     fn watched(&self, keys: &Keys, change: Result<WatchEvent, WatchError>) -> Option<Result<WatchEvent, WatchError>> {
         let error = match change {
-            // Either the rollback mark has changed, or this event is the creation of the current mark and the caller's
-            // listing predates it. In both cases, the caller must list the keys again.
+            // An event on the rollback mark ends the watch, so that the caller lists the keys again. Either the mark
+            // has changed, or it was created after the caller's listing.
             Ok(event) if event.key() == keys.mark() => WatchError::Unavailable(
                 "the rolled-back metadata store was repaired, or a process saved a newer state in it".into(),
             ),
@@ -286,7 +289,8 @@ impl Rollback {
     }
 }
 
-/// Translates a caller's operation into one for the store. Returns `None` if the key is frozen.
+/// Redirects a caller's put to the key under `rollback/changes/`. Passes operations on node lease keys through
+/// unchanged. Returns `None` for operations that are not allowed during a rollback.
 fn to_store(keys: &Keys, op: Op) -> Option<Op> {
     if keys.is_liveness(key_of(&op)) {
         return Some(op);

@@ -23,13 +23,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Minimum time between two writes of the copy to disk. After a slow write, the node waits ten times as long as that
-/// write took.
+/// Minimum time between two writes of the node's metadata copy to disk. After a slow write, the node waits ten times as
+/// long as that write took.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 /// Retry interval for writing the rollback mark to the store.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of attempts of one rollback check. The check is repeated after this process has saved a copy, or if
-/// another process saved one first.
+/// Maximum number of attempts of one rollback check. The check starts over after each attempt to save a metadata copy
+/// in the store, whether this process or another one won.
 const ATTEMPTS: u32 = 5;
 
 /// A metadata store that is checked for rollbacks.
@@ -56,7 +56,7 @@ struct GuardState {
 #[derive(Clone, Debug, Default)]
 struct Memory {
     copy: StoreCopy,
-    /// Value of this node's witness counter in the store.
+    /// The value that this node's witness counter should have in the store. A lower value there proves a rollback.
     witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
     is_unsaved: bool,
@@ -132,8 +132,8 @@ impl GuardedMetadata {
 }
 
 impl GuardState {
-    /// Returns the current rollback, if there is one. Checks the store if it was never checked, or if the mark has
-    /// changed.
+    /// Returns the current rollback, if there is one. First checks the store if this process has never checked it, or
+    /// if the rollback mark has changed.
     async fn rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
         let mode = lock(&self.mode).clone();
         match mode {
@@ -146,7 +146,8 @@ impl GuardState {
         }
     }
 
-    /// Reads all keys and compares them with this process's copy. Marks the store if it was rolled back.
+    /// Lists all keys and compares them with this process's copy. If they show a rollback, saves the copy in the store
+    /// and marks the store as rolled back.
     async fn check(&self) -> Result<Checked, MetadataError> {
         let _one = self.checking.lock().await;
         for _ in 0..ATTEMPTS {
@@ -191,7 +192,8 @@ impl GuardState {
         ))
     }
 
-    /// Returns a description of the evidence that the listing is from an older state, if there is any.
+    /// Compares the listing with this process's copy and witness counter. If the listing shows an older state, returns
+    /// a description of the evidence.
     fn proof(&self, known: &Memory, listing: &Listing) -> Option<String> {
         if known.copy.is_empty() {
             return None;
@@ -248,7 +250,7 @@ impl GuardState {
             if found.0 > known.0
                 && let Some((node, _)) = &self.node
             {
-                // The repair may have restored an older value of the witness counter.
+                // Reload the witness counter from the store, because the repair may have restored an older value.
                 memory.witness = count(copy.get(&self.keys.witness(*node)));
                 memory.is_unsaved = true;
                 self.changed.notify_one();
@@ -268,8 +270,8 @@ impl GuardState {
         Checked::Current(listing)
     }
 
-    /// Replaces this process's copy with the current state during a rollback. The process needs this state if the store
-    /// is restored once more.
+    /// Replaces this process's copy with `current`: the copy saved in the rolled-back store, plus later changes. The
+    /// process needs these changes if the store is restored a second time.
     fn adopt(&self, current: StoreCopy) {
         let mut claim = lock(&self.claim);
         if let Some(found) = current.get(claim.key()) {
@@ -284,7 +286,7 @@ impl GuardState {
         }
     }
 
-    /// Records in this process's copy a change that was made during a rollback.
+    /// Adds a value that was written during a rollback to this process's copy of the metadata.
     fn learn_change(&self, found: &KeyValue) {
         let mut memory = lock(&self.memory);
         if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) && self.keys.is_important(&found.key)
@@ -305,8 +307,8 @@ impl GuardState {
         Checked::RolledBack(rollback)
     }
 
-    /// Writes this node's report to the store. The report confirms that the saved copy includes everything this node
-    /// knows.
+    /// Records in the store that the saved metadata copy includes everything this node knows. A repair waits for this
+    /// report from every node.
     async fn report(&self, saved: &Saved, listing: &Listing) -> Result<(), MetadataError> {
         let Some((node, _)) = &self.node else { return Ok(()) };
         let node = node.0.to_string();
@@ -327,8 +329,8 @@ impl GuardState {
         Compare::new(self.keys.mark(), Revision::ABSENT)
     }
 
-    /// Returns a watch that ends with an error after 1 s. The caller then reads again, and this process tries again to
-    /// mark the store.
+    /// Returns a placeholder watch that ends with an error after 1 s. The error makes the caller read again, and that
+    /// read retries writing the rollback mark.
     fn look_again(rollback: Arc<Rollback>) -> WatchStream {
         let end = async move {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -382,8 +384,8 @@ impl GuardState {
         Ok(outcome)
     }
 
-    /// Fails if the rollback mark has changed. The values that the caller just read may then mix the states before and
-    /// after that change.
+    /// Fails if the rollback mark has changed, because the values that the caller just read could then be a mix of old
+    /// and new state.
     async fn confirm(&self, rollback: &Rollback) -> Result<(), MetadataError> {
         let marked_at = rollback.marked_at();
         if marked_at == Revision::ABSENT || mark_revision(&*self.store, &self.keys).await? == marked_at {
@@ -410,7 +412,8 @@ impl GuardState {
     }
 }
 
-/// Keeps a node's copy on disk and its witness in the store up to date.
+/// Owns the background task that writes a node's metadata copy to disk and increments the node's witness counter in the
+/// store.
 struct Keeper {
     shared: Arc<GuardState>,
     _task: AbortOnDropHandle<()>,
@@ -427,7 +430,7 @@ impl Keeper {
 }
 
 impl Drop for Keeper {
-    /// Writes the last changes before the process stops.
+    /// Writes unsaved changes of the metadata copy to disk before the process stops.
     fn drop(&mut self) {
         write_copy(&self.shared);
     }
@@ -450,7 +453,8 @@ async fn keep(shared: Arc<GuardState>) {
     }
 }
 
-/// Increments this node's witness counter. A store with the new value includes every change that this node has seen.
+/// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
+/// change that this node has seen.
 async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
     let Some((node, _)) = &shared.node else { return Ok(()) };
     let key = shared.keys.witness(*node);
@@ -566,13 +570,14 @@ impl Metadata for GuardedMetadata {
         Ok(learned.boxed())
     }
 
-    /// Also clears `must_register`, because a node requests a lease whenever it registers.
+    /// Grants a lease and clears `must_register`, because a node requests a new lease whenever it registers.
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         self.shared.must_register.store(false, Ordering::Relaxed);
         self.shared.store.grant_lease(ttl).await
     }
 
-    /// Fails with `NoSuchLease` if the node must register again, even if the lease is valid.
+    /// Renews the lease. If `must_register` is set, returns `NoSuchLease` even for a valid lease, which makes the node
+    /// register again.
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), MetadataError> {
         self.shared.store.keep_alive(lease).await?;
         match self.shared.must_register.load(Ordering::Relaxed) {
@@ -597,7 +602,7 @@ impl Metadata for GuardedMetadata {
     }
 
     async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {
-        // This process may not have detected the rollback yet.
+        // Check the store first, because this process may not have detected the rollback yet.
         match self.shared.check().await? {
             Checked::RolledBack(other) if other.is_other_cluster => {
                 return Err(MetadataError::RolledBack(other.explain()));

@@ -115,12 +115,13 @@ impl Keys {
         format!("{}rollback/repairing", self.root)
     }
 
-    /// Prefix of the reports. A node's report confirms that the saved copy includes everything the node knows.
+    /// Key prefix of the nodes' rollback reports. With its report, a node confirms that the metadata copy saved in the
+    /// store includes everything the node knows.
     fn reports(&self) -> String {
         format!("{}rollback/reports/", self.root)
     }
 
-    /// Counter of completed repairs.
+    /// The key that counts the completed repairs.
     fn repairs(&self) -> String {
         format!("{}repairs", self.root)
     }
@@ -161,7 +162,8 @@ impl Keys {
         format!("{}rollback/changes/", self.root)
     }
 
-    /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is frozen.
+    /// Returns the key under which changes to `key` are stored during a rollback. Returns `None` if `key` is read-only
+    /// during a rollback.
     fn change(&self, key: &str) -> Option<String> {
         let key = key.strip_prefix(&self.root)?;
         let can_change = ["groups/", "directories/", "disks/"]
@@ -170,14 +172,15 @@ impl Keys {
         can_change.then(|| format!("{}{key}", self.changes()))
     }
 
-    /// Returns the original key of a value that changed during a rollback.
+    /// Maps a key under `rollback/changes/` back to the original key. Returns `None` for other keys.
     fn changed(&self, change: &str) -> Option<String> {
         let key = change.strip_prefix(&self.changes())?;
         Some(format!("{}{key}", self.root))
     }
 
-    /// Whether a change of the key must be written to disk soon. Disk versions can wait, because each node increments
-    /// its disk version every 5 s. If a repair restores an older version, the node records a higher one later.
+    /// Whether a change of this key must soon reach the node's on-disk copy of the metadata. False for internal keys
+    /// and disk versions. Disk versions can wait, because each node increments its disk version every 5 s. If a repair
+    /// restores an older version, the node records a higher one later.
     fn is_important(&self, key: &str) -> bool {
         !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
     }
@@ -201,11 +204,11 @@ fn count(found: Option<&KeyValue>) -> u64 {
     number.unwrap_or(0)
 }
 
-/// Suffix that follows the counter in a witness value and marks the node as removed.
+/// Suffix that is appended to a node's witness counter in the store when the node is removed from the cluster.
 const REMOVED: &str = " removed";
 
-/// Returns the operation that marks a node's witness as removed. A repair does not wait for a report from this node.
-/// The counter stays, so that the node can still detect a rollback if it returns.
+/// Returns the operation that marks a node's witness counter as removed, so that a repair does not wait for that node's
+/// report. The counter keeps its value, so that the node can still detect a rollback if it returns.
 pub(super) async fn retire_witness(
     metadata: &dyn Metadata,
     prefix: &str,

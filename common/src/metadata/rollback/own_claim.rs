@@ -1,4 +1,5 @@
-//! Hides revision changes of this node's data directory claim from the node while the claim's value stays the same.
+//! Keeps the revision of this node's data directory claim stable, as the node sees it, while the claim's value stays
+//! the same.
 //!
 //! A node makes every transaction conditional on the revision of its claim. A repair writes the claim again, with the
 //! same value and a new revision. The revision also changes when another process saves a newer copy during a rollback.
@@ -17,9 +18,9 @@ pub(super) struct OwnClaim {
 #[derive(Debug)]
 struct Seen {
     value: Bytes,
-    /// Revision that the node sees.
+    /// The revision that the node sees: the one at which it first read or wrote this value.
     first: Revision,
-    /// Revision in the store.
+    /// The claim's actual current revision in the store.
     now: Revision,
 }
 
@@ -36,7 +37,8 @@ impl OwnClaim {
         });
     }
 
-    /// Replaces the revision of the claim with the one that the node sees. Returns other keys unchanged.
+    /// If `found` is this node's data directory claim, replaces its revision with the one at which the node first saw
+    /// this value. Returns other keys unchanged.
     pub(super) fn read(&mut self, mut found: KeyValue) -> KeyValue {
         if found.key != self.key {
             return found;
@@ -51,8 +53,8 @@ impl OwnClaim {
         found
     }
 
-    /// Replaces the expected revision of the claim with the claim's revision in the store. Returns other comparisons
-    /// unchanged.
+    /// If `compare` checks this node's data directory claim, translates the expected revision to the claim's actual
+    /// revision in the store. Returns other comparisons unchanged.
     pub(super) fn compare(&self, mut compare: Compare) -> Compare {
         if let Some(seen) = &self.seen
             && compare.key == self.key

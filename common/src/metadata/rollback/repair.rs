@@ -1,4 +1,4 @@
-//! Writes the saved copy back to a store that was rolled back.
+//! Repairs a rolled-back metadata store by writing the newest known copy of the metadata back.
 //!
 //! Processes accept a value only if its version is higher than the one they know, and versions are revisions. The
 //! repair therefore first makes small writes until the store's revision is above that of the copy. During the repair,
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 /// Duration of the repair's lease. If the repair dies, groups cannot fail over for up to this long.
 const LEASE: Duration = Duration::from_secs(10);
-/// Distance between the highest saved revision and the first revision that the repair writes. Processes may have seen
-/// slightly higher revisions than those saved.
+/// Safety margin in revisions. The repair raises the store's revision this far above the highest one in the saved copy,
+/// because processes may have seen slightly higher revisions.
 const MARGIN: u64 = 200;
 /// Maximum number of revisions by which a repair raises the store's revision. Each one needs a transaction.
 const MAX_RAISE: u64 = 1_000_000;
@@ -110,8 +110,8 @@ async fn write_back(store: &dyn Metadata, keys: &Keys, saved: &Saved, lease: Lea
     })
 }
 
-/// Returns the nodes that a repair must wait for. They have a witness, were not removed from the cluster, and have not
-/// reported since the copy was saved.
+/// Returns the nodes that a repair must still wait for. These are all nodes with a witness counter that have not
+/// reported since the copy was saved, except nodes removed from the cluster.
 fn missing_reports(keys: &Keys, listing: &Listing, saved: &Saved) -> Vec<String> {
     let prefix = keys.witnesses();
     let witnesses = saved.copy.with_prefix(&prefix);

@@ -1,4 +1,4 @@
-//! The copy that processes save in a rolled back store, and the mark that refers to it.
+//! The metadata copy that processes save in a rolled-back store, and the rollback mark that points to this copy.
 //!
 //! The mark is written last, by compare-and-swap, so it always refers to a complete copy. A process that knows newer
 //! values replaces the saved copy with a merged one, which includes all changes so far.
@@ -18,7 +18,8 @@ const FORMAT: u32 = 1;
 const PART_BYTES: usize = 1024 * 1024;
 pub(super) const OPS_IN_A_TRANSACTION: usize = 64;
 
-/// Marks the store as rolled back and refers to the saved copy.
+/// The record that marks the store as rolled back. It points to the metadata copy that a process has saved in the
+/// store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
     format: u32,
@@ -26,7 +27,8 @@ pub(super) struct Mark {
     parts: usize,
     /// The store's revision when the copy was saved.
     pub(super) base: u64,
-    /// The revision that callers see for `base`. No caller has seen a higher revision.
+    /// The revision that callers see in place of `base`, so that revisions never appear to decrease. No caller had seen
+    /// a higher revision when the copy was saved.
     pub(super) shown: u64,
     /// A description of the evidence for the rollback.
     pub(super) reason: String,
@@ -38,13 +40,14 @@ impl Mark {
         Revision(self.shown + stored.0.saturating_sub(self.base))
     }
 
-    /// Whether a change or report is newer than the saved copy. The copy already includes older changes and reports.
+    /// Whether `found`, a change or a node's report, was written after the copy was saved. Older entries are already
+    /// included in the copy.
     pub(super) fn covers(&self, found: &KeyValue) -> bool {
         found.mod_revision.0 > self.base
     }
 
-    /// Converts an entry under `rollback/changes/` into the one that callers see. Returns `None` for other keys and for
-    /// changes that the saved copy includes.
+    /// Converts an entry under `rollback/changes/` to its original key and to the revision that callers see. Returns
+    /// `None` for other keys and for changes that the saved copy already includes.
     pub(super) fn change(&self, keys: &Keys, found: &KeyValue) -> Option<KeyValue> {
         Some(KeyValue {
             key: keys.changed(&found.key).filter(|_| self.covers(found))?,
@@ -53,13 +56,14 @@ impl Mark {
         })
     }
 
-    /// Whether a node has reported since the copy was saved.
+    /// Whether `node` has confirmed that the current saved copy includes everything it knows. Reports written before
+    /// the copy was saved do not count.
     pub(super) fn has_report(&self, keys: &Keys, reports: &Listing, node: &str) -> bool {
         find(reports, &format!("{}{node}", keys.reports())).is_some_and(|found| self.covers(found))
     }
 }
 
-/// The mark, its revision, and the copy that it refers to.
+/// The rollback state that was read from the store: the rollback mark, its revision, and the saved metadata copy.
 pub(super) struct Saved {
     pub(super) mark: Mark,
     pub(super) at: Revision,
@@ -116,7 +120,8 @@ pub(super) async fn save(
     let (id, encoded) = (random_u64(), copy.encode());
     let prefix = keys.saved(id);
     let parts = encoded.chunks(PART_BYTES);
-    // A process that has not detected the rollback may have seen revisions up to `now`.
+    // Compute the highest revision that callers may have seen. A process that has not detected the rollback may have
+    // seen revisions up to `now`.
     let seen = replaced.map_or(now, |saved| saved.mark.shown(now));
     let mark = Mark {
         format: FORMAT,
@@ -136,8 +141,8 @@ pub(super) async fn save(
         if let TxnOutcome::Succeeded { revision } = store.txn(Vec::new(), vec![put]).await?
             && at == 0
         {
-            // The mark must not refer to deleted parts. `remove_leftovers` deletes the first part before the others, so
-            // it is sufficient to check the first part.
+            // Write the mark only if the first part still exists, so that the mark never points to deleted parts.
+            // Checking one part is enough, because `remove_leftovers` deletes the first part before the others.
             let mod_revision = revision;
             unchanged.push(Compare { key, mod_revision });
         }

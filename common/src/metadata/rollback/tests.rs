@@ -179,7 +179,7 @@ async fn a_restored_store_is_not_trusted_until_it_is_repaired() {
     let swapped = node.store.compare_and_swap(group, before.version, proposal).await;
     assert_eq!(swapped, Ok(CasResult::Lost(after.clone())));
 
-    // A process without a copy sees the same state.
+    // A router that has no copy of its own must see the same metadata as the node.
     let guarded = GuardedMetadata::new(Arc::new(metadata.clone()), &cluster());
     let router = ClusterStore::open(Arc::new(guarded), cluster()).await.unwrap();
     assert!(router.load_map().await.unwrap().keyspace_by_name("late").is_some());
@@ -231,7 +231,7 @@ async fn a_store_that_lacks_nothing_is_accepted() {
 async fn a_repair_waits_for_every_node_that_may_know_more() {
     let (data_dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_directory, metadata) = restored(data_dir.path()).await;
-    // Add a witness of node 2 to the copy. Node 2 is down.
+    // Add a witness counter for node 2 to the node's copy. Node 2 is down, so it cannot report its own copy.
     let keys = Keys::of(&cluster());
     let (witness, mut copy) = file::read(data_dir.path()).unwrap().unwrap();
     let entry = KeyValue {
@@ -365,7 +365,7 @@ async fn a_rejected_or_interrupted_repair_does_not_block_failovers() {
     let swapped = node.take_over("late", 2, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
 
-    // Simulate a crashed repair: only its leased key remains.
+    // Simulate a crashed repair by writing the leased key that a running repair holds.
     let keys = Keys::of(&cluster());
     let lease = metadata.grant_lease(Duration::from_secs(60)).await.unwrap();
     let repairing = Op::Put {
@@ -413,7 +413,8 @@ async fn a_node_with_an_old_copy_cannot_take_over_before_the_other_members_repor
     let second = Node::start(&metadata, NodeId(2), new.path()).await;
     let (_, newest) = second.group("late").await;
     assert_eq!((newest.epoch, newest.primary), (Epoch(2), Some(NodeId(2))));
-    // The first node reads the store again after the mark has changed.
+    // The second node's newer copy has changed the rollback mark. The first node must notice this and eventually return
+    // the newest configuration.
     for _ in 0..500 {
         if first
             .store
@@ -466,7 +467,7 @@ async fn keys_of_an_earlier_rollback_have_no_effect() {
     assert!(node.store.repair(false).await.unwrap().was_needed);
     assert_eq!(node.group("late").await.1.epoch, Epoch(2));
 
-    // The next repair removes the keys that an interrupted repair left behind.
+    // Put back the keys that an interrupted repair would leave behind. The next repair must delete them.
     metadata.txn(Vec::new(), left).await.unwrap();
     assert!(!node.store.repair(false).await.unwrap().was_needed);
     assert_eq!(metadata.list(&keys.rollback()).await.unwrap().entries, []);

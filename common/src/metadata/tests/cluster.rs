@@ -48,14 +48,14 @@ async fn a_new_keyspace_and_its_configurations_appear_together() {
     let configurations = store.configurations().await.unwrap();
     assert_eq!(configurations.len(), 8);
     for (group, config) in configurations {
-        // One transaction writes the map and the configurations.
+        // The versions must be equal, because one transaction wrote both the map and the configurations.
         assert_eq!(config.version.0, map.version().0);
         assert_eq!(
             (config.epoch, config.primary, config.in_sync.len()),
             (Epoch::ZERO, None, 0)
         );
-        // In a new group, the replica at position `(group id - 1) % 3` campaigns first. It must be the first one in the
-        // map.
+        // In a new group, the replica at position `(group id - 1) % 3` campaigns first. It must be the preferred
+        // primary, which the map lists first.
         let first = config.replicas[(group.0 - 1) as usize % 3];
         assert_eq!(first, map.replicas(group)[0]);
         let replicas: BTreeSet<NodeId> = config.replicas.iter().copied().collect();
@@ -145,7 +145,7 @@ async fn a_lost_compare_and_swap_returns_the_current_configuration() {
         .await
         .unwrap();
     assert_eq!(lost, CasResult::Lost(won.clone()));
-    // Version zero matches neither an existing group nor a dropped one.
+    // A swap that expects version zero must fail, both for an existing group and for a dropped one.
     assert_eq!(
         store
             .compare_and_swap(group, ConfigVersion::ZERO, taken_over(2, &first))
@@ -168,7 +168,7 @@ async fn nodes_are_alive_while_they_have_a_lease_and_stay_in_the_map() {
     let store = cluster(metadata.clone(), 2).await;
     let lease = store.register_node(NodeId(3), info(3), TTL).await.unwrap();
     let before = store.load_map().await.unwrap();
-    // The map has this node with the same address, so it does not change.
+    // Registering a node again with the same address must not change the map.
     store.register_node(NodeId(1), info(1), TTL).await.unwrap();
     assert_eq!(store.load_map().await.unwrap(), before);
     clock.advance(TTL / 2);
@@ -244,9 +244,10 @@ async fn a_watch_reports_the_current_state_and_then_every_change() {
 struct Flaky {
     inner: EmbeddedMetadata,
     listed: Arc<AtomicUsize>,
-    /// Ends all open watches with this error.
+    /// Sending an error on this channel ends all open watches with that error.
     broken: Arc<tokio::sync::watch::Sender<Option<WatchError>>>,
-    /// Fault of the next transaction: whether to apply it, and the error to return.
+    /// The fault to inject into the next transaction: whether the transaction is still applied, and the error to
+    /// return.
     next_txn: Arc<Mutex<Option<(bool, MetadataError)>>>,
     /// Simulates an operator: removes node 1 right before the next transaction.
     removes_node: Arc<AtomicBool>,
@@ -271,7 +272,7 @@ impl Metadata for Flaky {
         self.inner.get(key).await
     }
     async fn list(&self, prefix: &str) -> Result<Listing, MetadataError> {
-        // Every second listing of all keys fails, so the watcher must retry.
+        // Fail every second listing of all keys, to make the watcher retry.
         if prefix == "/fulcrum/test/" && self.listed.fetch_add(1, Ordering::SeqCst) % 2 == 1 {
             return Err(MetadataError::Unavailable("no leader".into()));
         }
@@ -297,7 +298,7 @@ impl Metadata for Flaky {
         let mut broken = self.broken.subscribe();
         let changes = self.inner.watch(prefix, from).await?;
         let end = async move {
-            // Errors from before the subscription are ignored.
+            // Wait for the next injected error. Errors that were injected before this watch started are ignored.
             let reported = broken.changed().await.map(|()| broken.borrow().clone());
             reported
                 .ok()

@@ -41,7 +41,7 @@ async fn everything_survives_a_restart() {
     clock.advance(Duration::from_secs(10));
     assert_eq!(store.expire_leases().await, Ok(1));
     assert_ne!(store.grant_lease(Duration::from_secs(1)).await.unwrap(), lease);
-    // Watchers from before the restart must list the keys again.
+    // The restart dropped the history, so a watch from an earlier revision must fail as compacted.
     let mut changes = store.watch("/", Revision(1)).await.unwrap();
     assert!(matches!(next(&mut changes).await, Err(WatchError::Compacted { .. })));
 }

@@ -37,7 +37,7 @@ impl Subject for Embedded {
     }
 }
 
-/// Exceeds the history of 4096 changes with 45 transactions of 512 changes each.
+/// Runs 45 transactions of 512 changes each, to overflow the store's history of 4096 changes.
 async fn fill(store: &EmbeddedMetadata, prefix: &str) {
     for round in 0..45 {
         let ops = (0..MAX_TXN_OPS)
@@ -85,7 +85,7 @@ async fn a_watch_that_is_too_slow_ends_with_an_error() {
         panic!("the watch did not report the compaction")
     };
     assert!(slow.next().await.is_none(), "a watch must end after an error");
-    // A watch from the next revision misses nothing.
+    // A new watch that starts right after the compacted revision must miss no change.
     let mut changes = store.watch("/", compacted.next()).await.unwrap();
     for _ in 0..MAX_TXN_OPS {
         assert_eq!(next(&mut changes).await.unwrap().revision(), compacted.next());

@@ -138,7 +138,7 @@ async fn replicas_change_in_the_map_and_the_configuration_atomically() {
         (before.epoch, before.primary, &before.in_sync)
     );
     assert!(map_now.version() > map.version());
-    // The configuration has a new version, so the same change fails.
+    // Repeating the change must fail, because the configuration now has a new version.
     assert!(!here.store.replace_replicas(leader, &change).await.unwrap());
     // A node that no longer leads placement cannot change replicas.
     here.store.leave_node(here.leases[0]).await.unwrap();
@@ -181,7 +181,8 @@ async fn placement_and_the_primary_of_a_voting_group_do_not_overwrite_each_other
         (now.version, &now.in_sync, &now.replicas),
         (before.version, &before.in_sync, &change.replicas)
     );
-    // The primary must read the new replica list before it can write another copy of its configuration to the store.
+    // Placement has changed the replica list, so the primary's write with the old store version must fail. The primary
+    // has to read the new list first.
     let late = here.store.compare_and_swap(GROUP, before.store_version(), copy);
     assert_eq!(late.await, Ok(CasResult::Lost(now)));
 }
@@ -217,7 +218,8 @@ async fn new_groups_avoid_dead_and_drained_nodes() {
     for group in map.groups().values() {
         assert!(!group.replicas.contains(&NodeId(2)) && !group.replicas.contains(&NodeId(4)));
     }
-    // With nodes 4 and 5 drained, a replica is placed on a dead node. Drained nodes never receive replicas.
+    // With nodes 4 and 5 drained, placement must fall back to a dead node, because drained nodes never receive
+    // replicas.
     here.store.set_drained(NodeId(5), true).await.unwrap();
     let (id, map) = here.store.create_keyspace("b", one_group()).await.unwrap();
     for group in map.groups_of(id) {

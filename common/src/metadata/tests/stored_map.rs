@@ -51,7 +51,8 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             dropping: false,
             alteration: Default::default(),
         };
-        // Encode each keyspace from a map of its own, because encoding scans all groups of the map.
+        // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
+        // scans all groups of the map.
         let mut alone = ClusterMap::new(cluster_id());
         alone.insert_with_groups(
             keyspace.clone(),
@@ -155,7 +156,7 @@ async fn the_first_change_of_a_map_in_format_1_splits_it() {
     for name in ["a", "b"] {
         assert_eq!(map.keyspace_by_name(name), old.keyspace_by_name(name));
     }
-    // The split also creates a new version of the map, with the same content.
+    // The watch must first report the map that was split into parts: a new version with the same content.
     let ClusterEvent::Map(split) = next(&mut events).await else {
         panic!("the watch must report a map")
     };
@@ -180,8 +181,8 @@ async fn the_restart_of_a_known_node_does_not_split_the_map() {
 async fn parts_of_an_interrupted_split_have_no_effect() {
     let (metadata, store) = with_whole_map().await;
     let old = store.load_map().await.unwrap();
-    // An interrupted split left these parts behind. One differs from the map. The other belongs to a keyspace that was
-    // dropped later.
+    // Write two stale parts, as an interrupted split would leave them. Part 1 differs from the map, and part 3 belongs
+    // to a keyspace that was dropped later.
     for keyspace in [1, 3] {
         put(&metadata, &part(keyspace), r#"{"format":1,"name":"stale"}"#).await;
     }
@@ -211,7 +212,8 @@ async fn a_map_with_an_unreadable_part_is_rejected() {
         "{error}"
     );
     assert_eq!(store.drop_keyspace("b").await, Err(error));
-    // A watcher keeps its previous map until the part is readable again.
+    // The watcher must report no new map while a part is unreadable. It reports the next map only after the part is
+    // fixed.
     let head = metadata.get(HEAD).await.unwrap().unwrap().value;
     metadata.txn(vec![], vec![Op::put(HEAD, head.clone())]).await.unwrap();
     metadata.txn(vec![], vec![Op::put(part(1), good)]).await.unwrap();

@@ -25,8 +25,8 @@ pub enum Effect {
         operation: TransactionOperation,
         /// When the response is no longer needed.
         deadline: Mono,
-        /// The read or lookup that the call belongs to. `None` if the call belongs to a transaction, which the
-        /// operation names.
+        /// The read or lookup request that the call belongs to. `None` for the calls of a commit, whose operation
+        /// contains the transaction id.
         request: Option<RequestId>,
     },
     /// Answers a client. The core emits exactly one reply for each request that was not cancelled.
@@ -47,7 +47,7 @@ pub enum Reply {
     /// The transaction is committed. For a read-only transaction, this means that its reads form one consistent
     /// snapshot.
     Committed {
-        /// Every group with the version of its writes. Empty without writes.
+        /// Each participant, with the version of its writes. Empty if the transaction has no writes.
         parts: Vec<CommittedPart>,
         /// Receipts of the decision and of every prepare. Together they cover all writes.
         receipts: Vec<Receipt>,
@@ -150,7 +150,8 @@ pub enum Observation {
         /// How many times the read has restarted.
         times: u32,
     },
-    /// The coordinator abandoned a transaction because participants do not answer. Its groups finish it.
+    /// The coordinator stopped tracking a transaction because participants did not answer. The groups finish the
+    /// transaction themselves.
     TransactionAbandoned {
         /// The transaction.
         id: TransactionId,

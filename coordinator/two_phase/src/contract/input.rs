@@ -13,8 +13,9 @@ pub struct RequestId(pub u64);
 pub enum Input {
     /// Time has passed. Ticks must come at least every quarter of [`Options::heartbeat`](super::Options).
     Tick,
-    /// A client commits. If the same attempt is already in flight here, the request joins it.
-    /// The same id with another fingerprint is a different transaction. The groups then reject one of the two, or both.
+    /// A client requests a commit. If the same attempt is already in flight at this coordinator, the request waits for
+    /// that attempt's outcome. A request with the same id but another fingerprint is a different transaction, and the
+    /// groups reject at least one of the two.
     Commit {
         /// The id of the request.
         request: RequestId,

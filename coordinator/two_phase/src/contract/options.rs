@@ -15,12 +15,13 @@ pub struct Options {
     pub decide_reserve: Duration,
     /// Pause before a failed call is repeated.
     pub pause: Duration,
-    /// How long the coordinator keeps a transaction after its client was answered. The home group then finishes it.
+    /// How long the coordinator keeps working on a transaction after it has responded to the client. After that time,
+    /// the home group finishes the transaction.
     pub linger: Duration,
-    /// Number of resolved transactions that triggers a `Forget` to their home group. A smaller batch waits for the next
-    /// tick.
+    /// Number of resolved transactions at which the coordinator sends `Forget` to their home group at once. A smaller
+    /// batch waits for the next tick.
     pub forget_batch: usize,
-    /// Maximum number of requests and of transactions in flight. Further ones fail as overloaded.
+    /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,
 }
 

@@ -8,7 +8,7 @@ use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, Trans
 pub struct Plan {
     /// The id of this attempt.
     pub id: TransactionId,
-    /// The age of the transaction, which all its attempts share.
+    /// Priority in lock conflicts (wait-die). It is the id of the first attempt, so all attempts share it.
     pub priority: Priority,
     /// Hash of the whole request.
     pub fingerprint: Fingerprint,

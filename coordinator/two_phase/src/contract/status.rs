@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Status {
     /// Transactions that collect votes.
     pub preparing: usize,
-    /// Transactions without a confirmed decision record.
+    /// Transactions that wait for the home group to confirm the decision.
     pub deciding: usize,
     /// Decided transactions that participants are still resolving.
     pub resolving: usize,

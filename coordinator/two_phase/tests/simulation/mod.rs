@@ -18,7 +18,7 @@ use std::time::Duration;
 /// A maximum transaction age short enough to elapse within a simulation, in milliseconds.
 const SHORT_MAX_AGE: u64 = 2_500;
 
-/// The content of a request. `Look` is an outcome lookup, with the transaction and the queried group.
+/// What a simulated client requested. `Look` is an outcome lookup, with the transaction id and the queried group.
 enum Asked {
     Commit(Plan),
     Look(TransactionId, u64),
@@ -57,7 +57,7 @@ pub struct Simulation {
     /// The groups that store each counter.
     counters: Vec<Vec<u64>>,
     plans: Vec<Plan>,
-    /// Transactions with a condition that holds whenever their read is valid.
+    /// Transactions whose condition holds whenever their read is valid. They must never report a failed condition.
     tests: BTreeSet<TransactionId>,
     requests: BTreeMap<RequestId, Request>,
     /// Delayed commits, each with the time at which to send it.
@@ -205,7 +205,8 @@ impl Simulation {
         }
     }
 
-    /// Increments a counter in all its groups, if the values that were read are still valid.
+    /// Builds a transaction that increments a counter in all groups that store it, provided that the values read are
+    /// unchanged.
     fn plan(&mut self) -> Plan {
         let reuse = self.rng.chance(6);
         let counter = self.rng.index(self.counters.len());
@@ -262,8 +263,9 @@ impl Simulation {
         }
     }
 
-    /// Builds a transaction that reads a counter in one group and has the condition that another group stores the same
-    /// value. It writes a key that no transaction reads. The condition holds whenever the read is valid.
+    /// Builds a transaction that reads a counter in one group, with the condition that a second group stores the same
+    /// value. The condition therefore holds whenever the read is valid. The transaction writes a key that no
+    /// transaction reads.
     fn test_plan(&mut self) -> Option<Plan> {
         let counter = 1 + self.rng.index(self.counters.len() - 1);
         let groups = self.counters.get(counter)?.clone();
@@ -465,7 +467,8 @@ impl Simulation {
         let mut plan = self.plan();
         self.counters = all;
         self.plans = known;
-        // `plan` saw a list with only this counter, so it used the key of counter 0. Substitute this counter's key.
+        // `plan` ran with `counters` reduced to this one counter, so it used the key of counter 0. Replace that key
+        // with this counter's real key.
         for planned in &mut plan.parts {
             let key = key(counter);
             let group = self.world.groups.get(&planned.participant.group.0);

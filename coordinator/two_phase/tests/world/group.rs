@@ -35,7 +35,7 @@ pub struct Prepared {
     pub heard_ms: u64,
 }
 
-/// Everything that the group ever applied and decided. Only the checks use it.
+/// Everything that the group ever applied and decided. Only the test's correctness checks read it.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub applied: BTreeMap<(TransactionId, Fingerprint), Version>,

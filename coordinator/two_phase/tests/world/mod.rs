@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Timeouts in milliseconds. A participant asks the home group for the decision after `IN_DOUBT_TIMEOUT` without a
-/// heartbeat, or `IN_DOUBT_MAX` after its prepare at the latest. A home group notifies unresolved participants after
-/// `HOME_TIMEOUT`.
+/// heartbeat, and at the latest `IN_DOUBT_MAX` after it prepared. A home group sends its decision to unresolved
+/// participants after `HOME_TIMEOUT`.
 const IN_DOUBT_TIMEOUT: u64 = 1_000;
 const IN_DOUBT_MAX: u64 = 4_000;
 const HOME_TIMEOUT: u64 = 2_000;
@@ -61,7 +61,7 @@ pub struct World {
     pub silent: bool,
     /// The responses to clients.
     pub reported: Vec<(RequestId, Result<Reply, RequestError>)>,
-    /// If set, counts down the effects until a coordinator crashes.
+    /// If set, the number of effects left until a coordinator crashes.
     pub effects_left: Option<u64>,
     /// Number of coordinator crashes just before each kind of effect.
     pub crashes: BTreeMap<&'static str, u64>,
@@ -116,7 +116,8 @@ impl World {
         }
     }
 
-    /// Steps a coordinator. It may crash between two effects.
+    /// Feeds one input to a coordinator and executes its effects. The simulation may crash the coordinator between two
+    /// effects.
     pub fn step(&mut self, name: char, input: Input) {
         let now = self.mono();
         let Some(core) = self.cores.get_mut(&name) else { return };

@@ -1,5 +1,5 @@
-# Alerts. `page` needs action at once, `ticket` can wait until the next working day. Each alert has a runbook in
-# docs/runbooks.
+# Alerts. Severity `page` needs action at once. Severity `ticket` can wait until the next working day. Each alert has a
+# runbook in docs/runbooks.
 #
 # No rule names a job. `cluster` and `service` are labels of the scrape configuration.
 groups:
@@ -13,7 +13,7 @@ groups:
           summary: "{{ $labels.service }} {{ $labels.instance }} of {{ $labels.cluster }} does not respond"
           runbook_url: docs/runbooks/process-down.md
 
-      # Every replica reports the epoch of its group. Only the primary reports that it is ready.
+      # Every replica reports the epoch of its group. Only the primary reports that the group is ready.
       - alert: FulcrumGroupWithoutPrimary
         expr: >-
           count by (cluster, keyspace, group) (fulcrum_shard_node_epoch)
@@ -24,7 +24,8 @@ groups:
           summary: "group {{ $labels.group }} of {{ $labels.keyspace }} has no primary that serves requests"
           runbook_url: docs/runbooks/group-without-primary.md
 
-      # A replica that hears no majority reports it. If the majority serves on the other side of a partition, no alert fires.
+      # A replica that cannot reach a majority sets this metric. No alert fires if the majority still serves on the
+      # other side of a partition.
       - alert: FulcrumMajorityLost
         expr: >-
           max by (cluster, keyspace, group) (fulcrum_shard_node_majority_lost) == 1
@@ -98,7 +99,8 @@ groups:
           summary: "an fsync at {{ $labels.instance }} is overdue: the node stops leading its groups"
           runbook_url: docs/runbooks/fsync-slow.md
 
-      # Below 15 %, or full within 4 hours at the rate of the last hour.
+      # Fires if less than 15 % of the disk is free, or if less than 50 % is free and the disk will be full within
+      # 4 hours at the rate of the last hour.
       - alert: FulcrumDiskAlmostFull
         expr: >-
           fulcrum_shard_node_disk_free_bytes / fulcrum_shard_node_disk_size_bytes < 0.15
@@ -110,7 +112,8 @@ groups:
           summary: "the disk of {{ $labels.instance }} of {{ $labels.cluster }} has {{ $value | humanizePercentage }} left"
           runbook_url: docs/runbooks/disk-almost-full.md
 
-      # Calls of nodes had no response, or etcd had a leader within the last hour and has none now.
+      # Fires if calls from nodes to etcd got no response, or if etcd had a leader within the last hour and has none
+      # now.
       - alert: FulcrumMetadataUnreachable
         expr: >-
           sum by (cluster) (rate(fulcrum_shard_node_metadata_calls_total{outcome!="answered"}[2m])) > 0
@@ -146,7 +149,7 @@ groups:
           summary: "a committed transaction in {{ $labels.keyspace }} received an abort request: this is a bug"
           runbook_url: docs/runbooks/invalid-aborts.md
 
-      # Routers start with all reasons at 0. If the first sample of a router is above 0, it counts, too.
+      # A router starts with the counter of every reason at 0. A first sample above 0 therefore also fires the alert.
       - alert: FulcrumReceiptViolated
         expr: >-
           sum by (cluster, reason) (
@@ -184,7 +187,7 @@ groups:
           summary: "the certificate of {{ $labels.service }} {{ $labels.instance }} of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
           runbook_url: docs/runbooks/certificate-expires.md
 
-      # Peers that disconnect before the handshake, such as port probes, were not rejected.
+      # Excludes peers that disconnect before the handshake, such as port probes, because they were not rejected.
       - alert: FulcrumConnectionsRefused
         expr: sum by (cluster, service, reason) (rate(fulcrum_tls_refused_total{reason!="hung_up"}[5m])) > 0.1
         for: 10m
@@ -193,7 +196,8 @@ groups:
           summary: "{{ $value | humanize }} connections per second to {{ $labels.service }}s of {{ $labels.cluster }} are rejected: {{ $labels.reason }}"
           runbook_url: docs/runbooks/connections-refused.md
 
-      # A service without the cluster secret makes few calls, but its replicas fall behind. One such call is enough.
+      # A service without the internal secret makes few calls, but its replicas fall behind. One such rejected call
+      # therefore fires the alert.
       - alert: FulcrumCallsRejected
         expr: >-
           sum by (cluster, service, reason) (rate(fulcrum_auth_refused_total[5m])) > 1

@@ -15,7 +15,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* The labels that never change, because selectors are immutable. Argument: (dict "root" $ "component" "router"). */}}
+{{/* Labels that must never change, because selectors are immutable. Argument: (dict "root" $ "component" "router"). */}}
 {{- define "fulcrum.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "fulcrum.name" .root }}
 app.kubernetes.io/instance: {{ .root.Release.Name }}
@@ -281,8 +281,8 @@ affinity:
 
 {{/*
 The liveness probe checks only that the process responds, because Kubernetes must not restart a node that waits for etcd or
-recovers. A shard-node is ready when it has caught up, so that the next one can be stopped. The gRPC health service does not
-suit these probes, because it reports "serving" as soon as the port is open.
+recovers. A shard-node is ready when it has caught up, so that the next node can be stopped. The gRPC health service
+does not suit these probes, because it reports "serving" as soon as the port is open.
 */}}
 {{- define "fulcrum.probes" -}}
 {{- $scheme := ternary ", scheme: HTTPS" "" (and .root.Values.tls.enabled .root.Values.tls.metrics) -}}

@@ -1,4 +1,4 @@
-{{/* Services, Deployment and PodDisruptionBudget of routers or coordinators. They differ in name, port and number. */}}
+{{/* Services, Deployment and PodDisruptionBudget of routers or coordinators. They differ in name, port and replicas. */}}
 {{- define "fulcrum.stateless" -}}
 apiVersion: v1
 kind: Service

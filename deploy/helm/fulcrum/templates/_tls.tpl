@@ -52,7 +52,7 @@ accept clients. Shard-nodes accept them only with tls.directClients.
 {{- end }}
 {{- end -}}
 
-{{/* Secret that `helm test` mounts: its own certificate, or that of the processes, of which it uses only ca.crt. */}}
+{{/* Secret that `helm test` mounts: its client certificate, or else only ca.crt of the processes' secret. */}}
 {{- define "fulcrum.testTlsSecret" -}}
 {{- if .root.Values.tls.certManager.enabled -}}
 {{- include "fulcrum.tlsSecret" . -}}

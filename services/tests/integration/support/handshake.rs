@@ -1,4 +1,4 @@
-//! Manually opened TLS connections, which show a test exactly what an unauthenticated caller sees.
+//! Opens TLS connections without a gRPC client, so that a test sees exactly what an unauthenticated caller sees.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;

@@ -245,7 +245,7 @@ impl World {
         flags
     }
 
-    /// Returns all settings of the router and the coordinator, including those for traces.
+    /// Returns the environment variables for the router and the coordinator, including the tracing settings.
     fn gate_settings(&self) -> Vec<(&str, &str)> {
         let mut settings = self.telemetry();
         settings.extend(&self.gate_settings);
@@ -337,7 +337,7 @@ impl World {
         ));
     }
 
-    /// Starts a router without the settings of `gate_settings`. It requires no tokens and sends none.
+    /// Starts another router that ignores `gate_settings`. This router requires no tokens and sends none.
     pub fn other_router(&self) -> Service {
         let mut arguments = self.shared("test");
         arguments.extend(["--listen", "127.0.0.1:0"].map(str::to_owned));

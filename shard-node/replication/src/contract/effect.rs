@@ -23,22 +23,22 @@ pub struct SnapshotMeta {
 /// Entries that one replica held and that the surviving history lacks. Part of a loss certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Divergence {
-    /// The epoch that lost the entries. If `complete`, the last epoch that this replica led. Otherwise, the epoch of
-    /// the last lost entry.
+    /// The epoch that lost the entries. If `complete` is set, this is the last epoch that this replica led. Otherwise
+    /// it is the epoch of the last lost entry.
     pub old_epoch: Epoch,
     /// The epoch whose history replaced the lost entries.
     pub new_epoch: Epoch,
     /// Last position that both histories share.
     pub common: LogPosition,
-    /// The lost entries in log order, as far as the log still has them. Empty if nothing was lost, or if only the
-    /// number of lost entries is known.
+    /// The lost entries that the log still contains, in log order. Empty if nothing was lost, or if only the number of
+    /// lost entries is known.
     pub entries: Vec<Entry>,
     /// Highest index that the old primary may have acknowledged. If it is uncertain whether an entry was acknowledged,
     /// the entry counts as acknowledged.
     pub acknowledged_through: Index,
     /// Whether the former primary of `old_epoch` made this record from a complete log. If so, the record covers every
-    /// acknowledged entry that the epoch lost. Records of other replicas can lack entries that those replicas never
-    /// had.
+    /// acknowledged entry that the epoch lost. A record from any other replica omits lost entries that the replica
+    /// never received.
     pub complete: bool,
 }
 
@@ -79,7 +79,8 @@ pub enum LogChange {
         /// First index to remove.
         from: Index,
     },
-    /// Removes the oldest log entries. When this write is durable, the stored state must contain these entries durably.
+    /// Removes the oldest log entries. The state machine's stored state must durably include their effects by the time
+    /// this write is durable.
     Compact {
         /// Position of the last entry to remove.
         through: LogPosition,
@@ -128,8 +129,8 @@ pub enum LogChange {
         /// before the snapshot.
         hard_state: HardState,
     },
-    /// Deletes state and log, because this replica diverged below its commit index. The replica is rebuilt as a
-    /// learner.
+    /// Deletes the state and the log, because this replica has committed entries that the surviving history lacks. The
+    /// replica is then rebuilt as a learner.
     ///
     /// The runner stores the hard state atomically with the deletion.
     DropState {
@@ -252,8 +253,8 @@ pub enum Effect {
         through: Index,
         /// Replicas that have the entries on disk.
         by: Vec<NodeId>,
-        /// Send the answers only before this moment. Set only in `async`, where the lease can expire before the answer
-        /// leaves.
+        /// Deadline for sending the answers. Set only in `async`, where the lease can expire before the runner sends
+        /// them.
         recheck_before: Option<Mono>,
     },
     /// Answer these proposals with their outcomes, once they are applied, although earlier proposals must still wait.

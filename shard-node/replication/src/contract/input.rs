@@ -202,11 +202,11 @@ pub enum Input {
     /// This node is about to stop. A primary hands over. A backup asks to leave the in-sync set, and leaves it if
     /// enough other members remain. The core stays in this leaving state until the process ends.
     Leave,
-    /// Starts the group from this replica, although it is not in the in-sync set. An operator may command this only if
-    /// no member of the set can return with its data. Acknowledged writes can be lost.
+    /// Forces this replica to become primary, although it is not in the in-sync set. An operator may request this only
+    /// if no member of the set can return with its data. Acknowledged writes can be lost.
     ForcePromotion {
-        /// Version of the configuration whose members are known to be lost. The core ignores the input if the current
-        /// configuration has another version.
+        /// Version of the configuration in which all in-sync members are known to have lost their data. The core
+        /// ignores the input if the current configuration has another version.
         checked: ConfigVersion,
     },
 }

@@ -11,7 +11,7 @@ pub struct SlowLimits {
     pub remove_above: Duration,
     /// A replica that has been slow for this long leaves the in-sync set, unless `min_in_sync` needs it.
     pub remove_after: Duration,
-    /// A removed replica is fast again while its delay stays below this.
+    /// A replica that was removed for being slow counts as fast again while its delay stays below this limit.
     pub return_below: Duration,
     /// A removed replica rejoins the in-sync set after it has been fast for this long. The wait doubles, up to 16 times
     /// this value, if the replica becomes slow again soon after it rejoins.
@@ -36,7 +36,8 @@ pub struct Options {
     pub group: GroupId,
     /// The node of this replica.
     pub node: NodeId,
-    /// The mode with which the keyspace was created. It applies until the group's configuration names another one.
+    /// The mode with which the keyspace was created. The core uses this mode until the group's configuration specifies
+    /// another one.
     pub mode: Mode,
     /// The last mode change that the cluster map has requested.
     pub mode_change: Option<ModeChange>,
@@ -60,10 +61,11 @@ pub struct Options {
     /// Maximum lag of a backup in `async`, in entries. A learner may join the in-sync set once its lag is at most a
     /// quarter of this (hysteresis).
     pub lag_entries: u64,
-    /// Limits after which a slow backup leaves the in-sync set (`sync`) and a slow primary hands over.
+    /// Limits for slow disks. A backup that exceeds them leaves the in-sync set (`sync`), and a primary that exceeds
+    /// them hands over.
     pub slow: SlowLimits,
-    /// If the in-sync set shrinks below `min_in_sync`, writes in flight wait this long for it to grow again. Then they
-    /// are answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
+    /// How long writes in flight wait for the in-sync set to grow back to `min_in_sync`. After this time, they are
+    /// answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
     pub acknowledge_within: Duration,
     /// Interval between retries of configuration changes, metadata reads and probes of peers. It is also the delay
     /// between the campaigns of candidates with consecutive ranks.

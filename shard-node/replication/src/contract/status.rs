@@ -21,14 +21,14 @@ pub struct HardState {
     /// The last epoch that this replica led. After a restart, the replica cannot lead that epoch again (rule 3). The
     /// value is 0 if the replica led no epoch, or has no losses of that epoch left to report.
     pub led: Epoch,
-    /// The newest epoch that began by a forced start, including a forced start that this replica has yet to complete
-    /// (rule 5). 0: none.
+    /// The newest epoch that began by a forced start, or 0 if there is none. A forced start that this replica has not
+    /// completed yet also counts (rule 5).
     ///
-    /// The replica that begins the epoch opens a loss certificate, even after a crash. Returning replicas record which
-    /// of their entries the new history lacks.
+    /// The replica that begins this epoch opens a loss certificate, even if it crashes and restarts first. Replicas
+    /// that rejoin later record which of their entries the new history lacks.
     pub forced: Epoch,
-    /// The data id that this replica gave up because its disk had reverted to an older copy. 0: none. If all members of
-    /// the in-sync set gave up their ids, the replica with the most advanced log starts the group.
+    /// The data id that this replica gave up because its disk had reverted to an older copy, or 0. If all members of
+    /// the in-sync set gave up their ids, the replica with the most advanced log becomes primary.
     pub reverted_from: DataId,
 }
 
@@ -80,7 +80,7 @@ pub struct Status {
     pub compacted: LogPosition,
     /// Staleness that this replica can prove for an eventual read now.
     pub staleness: Option<Duration>,
-    /// Whether no member of the in-sync set has its data any more. The group then needs a forced start by an operator.
+    /// Whether all members of the in-sync set have lost their data. The group then needs a forced start by an operator.
     pub needs_forced_start: bool,
     /// The primary's view of its peers. Empty at other replicas.
     pub peers: Vec<PeerStatus>,

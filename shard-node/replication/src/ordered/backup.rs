@@ -13,7 +13,8 @@ use fulcrum_types::{Entry, Epoch, Index, LogPosition, Member, Mono, NodeId, Now}
 pub(super) struct Backup {
     /// The primary of `hard.epoch`, if known. Never this replica.
     pub(super) leader: Option<NodeId>,
-    /// The current epoch, if this incarnation was running when it began.
+    /// The current epoch, if this replica entered it since the process started. `None` if the epoch was restored from
+    /// disk.
     pub(super) entered: Option<Epoch>,
     /// Highest index up to which the log is known to match the primary's log of this epoch.
     pub(super) matched: Index,
@@ -33,8 +34,8 @@ pub(super) struct Backup {
     /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
     /// campaigning.
     pub(super) election_timeout_until: Mono,
-    /// The primary has released the promises for all heartbeats up to this reading of its clock. It had no lease at
-    /// that moment.
+    /// A reading of the primary's clock, taken when the primary had no lease. The primary has released this replica's
+    /// promises not to take over for all heartbeats up to this reading.
     pub(super) released: Option<Mono>,
     pub(super) staleness: Staleness,
     pub(super) incoming: Option<Incoming>,
@@ -44,9 +45,9 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Creates the state at startup. The replica waits one `grace` before it campaigns, unless it led the newest epoch
-    /// that it knows. In that case it has made no promise since it led, because a replica persists a newer epoch before
-    /// it promises.
+    /// Creates the state at startup. The replica waits one `grace` before it campaigns, because it may have promised
+    /// not to take over before the restart. It skips the wait if it led the newest epoch that it knows. It cannot have
+    /// promised since then, because a replica persists a newer epoch before it promises.
     pub(super) fn after_start(options: &Options, hard: &HardState, me: Member, now: Mono) -> Self {
         let c = &hard.configuration;
         let led_last =
@@ -72,7 +73,7 @@ impl Backup {
         }
     }
 
-    /// Resets everything that is valid in one epoch only. Promises remain.
+    /// Resets all per-epoch state. Promises not to take over stay in force.
     pub(super) fn enter_epoch(&mut self, epoch: Epoch, election_timeout_until: Mono) {
         self.leader = None;
         self.entered = Some(epoch);
@@ -88,8 +89,8 @@ impl Backup {
         self.campaign.reset();
     }
 
-    /// Processes the heartbeat data of a message. Renews the promise not to take over, or ends it if the primary
-    /// releases it.
+    /// Processes the heartbeat data of a message. Renews this replica's promise not to take over, or ends the promise
+    /// if the primary releases it.
     fn take_heartbeat(&mut self, now: Mono, options: &Options, heartbeat: HeartbeatClocks) {
         let clock = Some(heartbeat.primary_clock);
         if clock <= self.released || (heartbeat.unleased && clock <= self.heartbeat_ack) {
@@ -197,9 +198,9 @@ impl OrderedReplica {
         }
         self.backup.matched = self.backup.matched.max(through);
         // Decide whether this log provably holds every entry that this replica has acknowledged. Reaching the commit
-        // index proves this only once the log contains an entry of this epoch. Until then, the commit index can be
-        // lower than the index that the previous primary acknowledged. A message addressed to an earlier incarnation
-        // proves nothing, because that incarnation may have acknowledged more entries afterwards.
+        // index is proof only if the log contains an entry of this epoch. Before that, the commit index can be lower
+        // than the index that the previous primary acknowledged. A message addressed to an earlier incarnation of this
+        // replica is no proof, because that incarnation may have acknowledged more entries after the message was sent.
         let of_this_epoch = self.log.epoch_at(through) == Some(self.hard.epoch);
         let is_current = heartbeat.returned_boot == self.boot && through >= heartbeat.acknowledged;
         self.confirmed |= of_this_epoch && is_current && through >= commit;
@@ -221,7 +222,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Reports that `refused` is not in this log, and suggests where to look for the last common position.
+    /// Tells the primary that this log does not contain the position `refused`. The reply suggests the next position to
+    /// try in the search for the last common entry.
     fn refuse(&self, now: Now, from: NodeId, refused: LogPosition, effects: &mut Vec<Effect>) {
         let below = if refused.index <= self.log.last().index {
             refused.index.prev()

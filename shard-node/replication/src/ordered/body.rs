@@ -21,7 +21,8 @@ pub struct HeartbeatClocks {
     /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
     /// replicated time to this value (rule 11).
     pub time: Option<ReplicatedTime>,
-    /// The primary cannot get a lease. It asks for no promise and releases the promises for all earlier heartbeats.
+    /// Set if the primary cannot get a lease. The heartbeat then asks the backup for no promise, and releases the
+    /// backup's promises not to take over for all earlier heartbeats.
     pub unleased: bool,
     /// Highest index that the recipient has acknowledged as durable in this epoch, in any incarnation. If the
     /// recipient's log is shorter, its disk has reverted to an older copy.
@@ -89,11 +90,12 @@ pub enum Body {
         refused: LogPosition,
         /// The position that the primary should try next. At most the end of the backup's log.
         try_next: LogPosition,
-        /// As in [`Body::Acknowledge`]. It distinguishes a newer incarnation from an older one.
+        /// Newest reading of the primary's clock that the backup has received, as in [`Body::Acknowledge`]. The primary
+        /// uses it to tell a newer incarnation of the backup from an older one.
         heartbeat_ack: Mono,
     },
-    /// Any replica to a peer with an older epoch or configuration: the newest configuration that the sender has
-    /// accepted.
+    /// Sent by any replica to a peer that has an older epoch or configuration. Contains the newest configuration that
+    /// the sender has accepted.
     Stale {
         /// The configuration. The recipient can trust it like one from the metadata store, and need not read the store.
         configuration: GroupConfiguration,
@@ -143,7 +145,8 @@ pub enum Body {
         /// End of the voter's log.
         last: LogPosition,
     },
-    /// Winner of an election to a voter with a longer log: asks for the entries that the winner lacks. `paxos` only.
+    /// Sent by the winner of an election to a voter with a longer log, to request the entries that the winner lacks.
+    /// `paxos` only.
     Fetch {
         /// End of the sender's log.
         last: LogPosition,
@@ -170,8 +173,8 @@ pub enum Body {
     TakeOver {
         /// End of the log. The successor must have it on disk.
         last: LogPosition,
-        /// When the primary gave up its lease, on its own clock. This releases the successor's promises for heartbeats
-        /// up to then, but not for later ones.
+        /// When the primary gave up its lease, on the primary's clock. The successor's promises not to take over end
+        /// for heartbeats sent up to this time, but not for later heartbeats.
         given_up_at: Mono,
     },
 }

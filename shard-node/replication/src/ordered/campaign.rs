@@ -21,13 +21,14 @@ pub(super) struct Campaign {
     pub(super) given_up_at: Option<Mono>,
     /// The election in which this replica is a candidate. `raft` and `paxos` only.
     pub(super) election: Option<Election>,
-    /// An operator has forced this replica to start the group. This flag is not persisted.
+    /// Set if an operator has requested a forced start on this replica. This flag is not persisted.
     pub(super) forced: bool,
     pub(super) probing: Option<Probing>,
     pub(super) deferrals: u32,
-    /// The peers with working disks that answered the probe. `None` if enough peers answered.
+    /// The peers with working disks that answered the probe. Set only if too few peers answered; otherwise `None`.
     pub(super) reached: Option<BTreeSet<NodeId>>,
-    /// A peer with a shorter log has sent a probe, so this replica campaigns without waiting for its rank.
+    /// Set if a peer with a shorter log has sent a probe. This replica then campaigns at once, without the delay that
+    /// its candidate rank imposes.
     pub(super) triggered_by_peer: bool,
     /// What other nodes have reported since the last heartbeat of a primary.
     pub(super) seen: BTreeMap<NodeId, PeerReport>,
@@ -44,7 +45,7 @@ pub(super) struct PeerReport {
     received: Mono,
 }
 
-/// Probes to the other members, and their answers so far.
+/// A round of probes sent to the other members, with the answers received so far.
 #[derive(Clone, Debug)]
 pub(super) struct Probing {
     pub(super) since: Mono,
@@ -64,7 +65,7 @@ pub(super) struct Reply {
 }
 
 impl Campaign {
-    /// Whether the primary hands over to this replica.
+    /// Whether this campaign is part of a planned hand-over from the primary to this replica.
     pub(super) fn is_planned(&self) -> bool {
         self.given_up_at.is_some()
     }
@@ -127,9 +128,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Whether this replica won the current epoch but must not lead it. That is the case if this incarnation did not
-    /// see the compare-and-swap succeed, and the disk may be an older copy. An earlier incarnation may then have led
-    /// the epoch, so the replica needs a new epoch (rule 3).
+    /// Whether this replica won the current epoch but must not lead it. This applies if its disk may be an older copy
+    /// and this incarnation did not see the compare-and-swap succeed. An earlier incarnation may already have led the
+    /// epoch, so the replica needs a new one (rule 3).
     pub(super) fn is_doubtful_win(&self) -> bool {
         !self.confirmed && self.won < self.hard.epoch && self.marked != self.hard.epoch && !planted!(self, ReuseEpoch)
     }
@@ -147,7 +148,7 @@ impl OrderedReplica {
         self.promise_is_over(now) && self.is_healthy(now)
     }
 
-    // ---- reports of logs and data ids between replicas without a primary ----
+    // ---- exchange of log extents and data ids while there is no primary ----
 
     /// Reports this replica's log extent and data id to its peers while there is no primary. From these reports, the
     /// peers detect that the group has lost all its data, or that the configured primary has lost its data and cannot
@@ -259,8 +260,8 @@ impl OrderedReplica {
         probed.collect()
     }
 
-    /// Whether too few members of the in-sync set still have their data. The group then needs a forced start by an
-    /// operator, unless a replica can [start it](Self::starter_after_reversion).
+    /// Whether the group needs a forced start by an operator. It does if too few members of the in-sync set still have
+    /// their data, and no replica can [start it](Self::starter_after_reversion) automatically.
     pub(super) fn needs_forced_start(&self, now: Mono) -> bool {
         let c = &self.hard.configuration;
         let left = c.in_sync.iter().filter(|m| !self.lost_its_data(m)).count();
@@ -289,8 +290,8 @@ impl OrderedReplica {
     /// Prepares a forced start by persisting its epoch. The replica campaigns once that write is durable.
     pub(super) fn on_force(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
-        // In `sync` and `async`, a member can campaign without a forced start. In `raft` and `paxos`, even a voter
-        // needs a forced start if the majority is lost.
+        // In `sync` and `async`, a member of the in-sync set needs no forced start, because it can campaign normally.
+        // In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
         let (settled, needless) = match self.is_voting() {
             true => (true, false),
             false => (c.epoch == self.hard.epoch, self.is_member()),
@@ -314,8 +315,8 @@ impl OrderedReplica {
         self.backup.campaign.forced &= next.in_sync == current.in_sync;
         let is_won = next.primary == Some(self.me.node);
         if is_won && self.is_voting() && (self.hard.epoch.next()..self.hard.forced).contains(&next.epoch) {
-            // The compare-and-swap of an earlier forced start has succeeded late. Its epoch also needs a loss
-            // certificate.
+            // The compare-and-swap of an earlier forced start has succeeded late. Mark its epoch as forced, so that
+            // this epoch gets a loss certificate too.
             self.hard.forced = next.epoch;
         }
         // Clear `forced` if another replica won the epoch. If that replica's start was also forced, its next heartbeat

@@ -33,7 +33,7 @@ use super::core::OrderedReplica;
 use crate::contract::{Divergence, Effect, LogChange, SnapshotMeta};
 use fulcrum_types::{BootId, DataId, Epoch, GroupConfiguration, Index, LogPosition, NodeId, Now};
 
-/// Derives a new data id from the old one, the incarnation and the epoch, with splitmix64.
+/// Derives a new data id by hashing the old id, the boot id and the epoch with splitmix64.
 fn next_data_id(data: DataId, boot: BootId, epoch: Epoch) -> DataId {
     let mut x = data.0 ^ boot.0.rotate_left(24) ^ epoch.0.rotate_left(48);
     x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -96,8 +96,8 @@ impl OrderedReplica {
         self.write(LogChange::Diverged(missing), effects);
     }
 
-    /// Records that the last epoch led by this replica lost nothing, because this replica is about to lead again with
-    /// the same log.
+    /// Records that no entries were lost from the last epoch that this replica led. This is certain because the replica
+    /// is about to lead again with the same log.
     pub(super) fn report_own_losses(&mut self, effects: &mut Vec<Effect>) {
         let epoch = self.hard.epoch;
         if self.is_async() && self.hard.led > Epoch::ZERO && self.hard.led < epoch {
@@ -105,9 +105,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that this replica led none of the epochs between the current epoch and `next.epoch`. The replica may
-    /// have won the first missed epoch without learning of its win. In that case, only this record names the primary
-    /// that it deposed.
+    /// Records that this replica led none of the epochs that it missed between the current epoch and `next.epoch`. The
+    /// replica may have won the first missed epoch without learning of its win. In that case, this record is the only
+    /// one that names the deposed primary.
     pub(super) fn note_missed(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let first = self.hard.configuration.epoch.next();
         if self.is_async() && first < next.epoch {
@@ -132,9 +132,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the ending epoch is empty if its primary never had a lease. This replica knows that only if it was
-    /// a member from the beginning of the epoch and acknowledged no heartbeat. This incarnation must have run for the
-    /// whole epoch, because it does not know the promises of earlier incarnations.
+    /// Records that the ending epoch is empty (acknowledged no write) because its primary never had a lease. This
+    /// replica can prove that only if it was in the in-sync set from the start of the epoch and acknowledged no
+    /// heartbeat. It must also not have restarted during the epoch, because a restart forgets earlier promises.
     pub(super) fn note_leaseless(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let ending = &self.hard.configuration;
         let ours = next.primary == Some(self.me.node) && next.epoch == ending.epoch.next();
@@ -192,18 +192,18 @@ impl OrderedReplica {
         let old_epoch = self.log.epoch_at(from).unwrap_or_default();
         let last = self.log.last().index;
         let led = self.hard.led;
-        // Compacted entries can no longer be listed.
+        // The record is incomplete if some lost entries were already compacted, because it cannot list them.
         let complete = led > Epoch::ZERO && from > self.log.compacted().index;
-        // If this incarnation led the epoch of all lost entries, it knows what it may have acknowledged. Otherwise, all
-        // entries count as acknowledged.
+        // If this incarnation was primary in the epoch of all lost entries, it knows the highest index that it may have
+        // acknowledged. Otherwise, treat all lost entries as acknowledged.
         let acknowledged_through = match self.acknowledged_here {
             Some((epoch, index)) if epoch == old_epoch && epoch == self.log.last().epoch => index.min(last),
             _ => last,
         };
         let old_epoch = if complete { led } else { self.log.last().epoch };
-        // `conflicting` can be older than `old_epoch`: a replica can win a newer epoch with old entries that this
-        // replica never received. The record still covers this replica's whole log, so it is valid up to the current
-        // epoch.
+        // `conflicting` can be older than `old_epoch`, because the winner of a newer epoch can hold old entries that
+        // this replica never received. In that case, use the current epoch as `new_epoch`. This is valid because the
+        // record covers this replica's whole log.
         let new_epoch = if conflicting > old_epoch {
             conflicting
         } else {
@@ -226,8 +226,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the last epoch led by this replica lost nothing. That is certain once this replica's log matches
-    /// the primary's log up to an entry of a newer epoch.
+    /// Records that no entries were lost from the last epoch that this replica led. This is certain once its log
+    /// matches the primary's log up to an entry of a newer epoch.
     pub(super) fn close_certificate(&mut self, effects: &mut Vec<Effect>) {
         let led = self.hard.led;
         let must_report = self.may_have_lost(led) || led < self.hard.forced;
@@ -243,7 +243,7 @@ impl OrderedReplica {
         self.persist_hard_state(effects);
     }
 
-    /// Records that a newer epoch contains everything that this replica had when it last led.
+    /// Records that the history of `new_epoch` contains every entry that this replica had when it was last primary.
     fn record_nothing_lost(&mut self, new_epoch: Epoch, common: LogPosition, effects: &mut Vec<Effect>) {
         let divergence = Divergence {
             old_epoch: self.hard.led,
@@ -302,12 +302,13 @@ impl OrderedReplica {
         }
     }
 
-    /// First index of this log that the history of a snapshot does not contain.
+    /// Returns the first index at which this log has an entry that the snapshot's history lacks, if any.
     pub(super) fn first_beyond(&self, meta: &SnapshotMeta) -> Option<Index> {
         self.first_outside(meta.position, &meta.epoch_starts)
     }
 
-    /// First index of this log that a history with last entry `end` does not contain.
+    /// Returns the first index at which this log has an entry that another history lacks, if any. `end` is that
+    /// history's last entry, and `epoch_starts` holds the first index of each of its epochs.
     pub(super) fn first_outside(&self, end: LogPosition, epoch_starts: &[(Epoch, Index)]) -> Option<Index> {
         let mut common = LogPosition::default();
         let last = self.log.last().index;

@@ -41,8 +41,8 @@ pub struct OrderedReplica {
     pub(super) marked: Epoch,
     /// The highest epoch that a compare-and-swap of this incarnation has won.
     pub(super) won: Epoch,
-    /// Whether the log is known to hold every entry that this replica acknowledged. After a restart, a primary or an
-    /// election must confirm this.
+    /// Whether the log is known to hold every entry that this replica has acknowledged. After a restart, the disk may
+    /// be an older copy, so this is false until a primary or an election confirms the log.
     pub(super) confirmed: bool,
     /// The last epoch that this incarnation led, and the highest index that it may have acknowledged there. Needed for
     /// loss certificates.
@@ -58,7 +58,7 @@ pub struct OrderedReplica {
     pub(super) record: Option<GroupConfiguration>,
     /// Whether this node is about to stop.
     pub(super) leaving: bool,
-    /// Whether this incarnation has taken its first step.
+    /// Whether `step` has been called since this process started.
     begun: bool,
     /// Whether the hard state on disk contains the current data id.
     recorded: bool,
@@ -114,9 +114,9 @@ impl OrderedReplica {
             node: options.node,
             data: hard.reverted_from,
         };
-        // Remember the old data id even if the restored configuration does not list it: this replica may have joined
-        // the in-sync set after the disk was copied. If the configuration lists an id that the replica gave up earlier,
-        // keep the earlier id.
+        // Store the old data id in `reverted_from` even if the restored configuration does not list it. This replica
+        // may have joined the in-sync set after the disk was copied. Exception: if the configuration still lists the id
+        // in `reverted_from`, keep that id.
         if restored.reverted && !hard.configuration.has_member(given_up) {
             hard.reverted_from = found;
         }
@@ -183,7 +183,7 @@ impl OrderedReplica {
         self
     }
 
-    /// Takes the first step of this incarnation. Persists a new data id before any message leaves, and applies the
+    /// Runs once, in the first step after a start. Persists a new data id before any message is sent, and applies the
     /// entries that are known to be committed.
     fn begin(&mut self, effects: &mut Vec<Effect>) {
         self.begun = true;
@@ -357,7 +357,8 @@ impl OrderedReplica {
     /// Accepts a newer configuration from the metadata store, from a peer or from this replica's own compare-and-swap.
     /// Ignores older ones.
     pub(super) fn adopt(&mut self, now: Now, configuration: GroupConfiguration, effects: &mut Vec<Effect>) {
-        // In voting groups, the epoch also grows without a new configuration: when a replica votes.
+        // In `raft` and `paxos`, voting raises a replica's epoch without a new configuration. A configuration with a
+        // lower epoch is therefore not rejected there.
         let is_voting = self.mode_of(&configuration).is_voting();
         let fenced = configuration.epoch < self.hard.epoch && !is_voting && !planted!(self, DropFencing);
         if configuration.version <= self.hard.configuration.version || fenced {
@@ -436,7 +437,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Envelope for a message that waits for one write, or for none.
+    /// Envelope for a message that is sent only after the write `after` is durable. With `None`, the message is sent at
+    /// once.
     pub(super) fn envelope_after(&self, now: Now, after: Option<WriteId>) -> Envelope {
         let header = Header {
             epoch: self.hard.epoch,

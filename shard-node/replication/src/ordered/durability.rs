@@ -50,8 +50,8 @@ impl Durability {
         }
     }
 
-    /// Records that a snapshot with last index `end` has replaced state and log. If `end` is 0, state and log were
-    /// deleted.
+    /// Records that `write` replaces the state and the log by a snapshot whose last index is `end`. An `end` of 0 means
+    /// that the write deletes both.
     pub(super) fn replaced(&mut self, write: WriteId, end: Index) {
         self.persisted = Index::ZERO;
         self.pending.clear();

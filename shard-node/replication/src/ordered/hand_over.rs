@@ -6,9 +6,10 @@
 //!    successor's promises for heartbeats up to that moment.
 //! 3. The successor becomes primary by compare-and-swap. The old primary stays in the in-sync set.
 //!
-//! The promises of the other backups need no release, because each backup has only promised not to take over *itself*.
-//! If no new epoch begins within `grace`, the old primary resumes leading. Its next lease counts only acknowledgements
-//! of heartbeats sent after it gave up the lease. The successor's promises for these heartbeats are still valid.
+//! The primary need not release the other backups' promises, because each backup has only promised that it will not
+//! take over itself. If no new epoch begins within `grace`, the old primary resumes leading. Its next lease counts only
+//! acknowledgements of heartbeats sent after it gave up the lease. The successor's promises for these heartbeats are
+//! still valid.
 //!
 //! A node that is about to stop hands over the groups that it leads. For its other groups, it sets `leaving` in every
 //! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped
@@ -42,7 +43,8 @@ impl OrderedReplica {
         let (is_voting, silent_after, grace) = (self.is_voting(), self.options.silent_after, self.options.grace);
         let Some(primary) = &mut self.primary else { return };
         let named = |p: &PeerProgress| to.map_or(!p.leaving, |to| to == p.node);
-        // Skip silent voters. Unlike silent members in `sync` and `async`, they stay in the configuration.
+        // Do not choose a silent voter as successor. `raft` and `paxos` keep silent voters in the configuration,
+        // whereas `sync` and `async` remove silent members.
         let answers = |p: &PeerProgress| !is_voting || now.mono.since(p.heard) <= silent_after;
         let able = |p: &&PeerProgress| members.iter().any(|m| p.is(*m)) && named(p) && answers(p);
         // Prefer a successor that may campaign now. A recently restarted one must wait for `grace`, and writes would

@@ -29,8 +29,8 @@ fn indexes_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the epochs of the configuration, the log and `led` do not exceed the accepted epoch. A primary must also
-/// be the configured primary and have recorded the epoch as led.
+/// Checks that the configuration's epoch, the last log entry's epoch and `led` do not exceed the accepted epoch. If
+/// this replica is primary, also checks that the configuration names it and that `led` is the current epoch.
 fn epochs_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     let (hard, last) = (&core.hard, core.log.last());
     if hard.configuration.epoch > hard.epoch || last.epoch > hard.epoch || hard.led > hard.epoch {

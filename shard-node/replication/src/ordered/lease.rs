@@ -8,8 +8,8 @@
 //!
 //! - The lease needs a promise from every member that could be promoted. While a configuration change is unsettled,
 //!   these are the members of the old and the proposed set (rule 2).
-//! - A primary without a lease releases the promises with its heartbeats. From then on, only promises for later
-//!   heartbeats count, so a released promise never extends a lease.
+//! - A primary without a lease uses its heartbeats to release the backups from their promises. From then on, only
+//!   promises for later heartbeats count, so a released promise never extends a lease.
 //! - A primary that is alone in the in-sync set needs no acknowledgements. Only its own compare-and-swap can promote
 //!   another replica.
 

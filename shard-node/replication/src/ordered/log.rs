@@ -89,8 +89,8 @@ impl Log {
         self.epoch_at(position.index) == Some(position.epoch)
     }
 
-    /// The last position at or below `index` with an epoch of at most `epoch`. A log that has `epoch` at `index` cannot
-    /// match this log beyond that position.
+    /// Returns the last position at or below `index` whose epoch is at most `epoch`. If another log has an entry of
+    /// `epoch` at `index`, the two logs cannot match beyond the returned position.
     pub(super) fn last_within(&self, index: Index, epoch: Epoch) -> LogPosition {
         let index = index.min(self.last().index);
         let reach = match self.starts.iter().find(|(e, _)| *e > epoch) {
@@ -134,7 +134,8 @@ impl Log {
             .range(usize::try_from(skip).unwrap_or(usize::MAX).min(self.entries.len())..)
     }
 
-    /// Entries after `previous` and their size. Returns as many as fit into `bytes`, but at least one if there is any.
+    /// Returns the entries after `previous`, and their total size. The batch has as many entries as fit into `bytes`,
+    /// but at least one if any exists.
     pub(super) fn batch(&self, previous: Index, bytes: usize) -> (Vec<Entry>, usize) {
         let mut size = 0;
         let mut batch = Vec::new();
@@ -156,7 +157,8 @@ impl Log {
         self.starts.retain(|(_, first)| *first < from);
     }
 
-    /// The last entry to compact so that about `bytes` of log remain. Its index is at most `limit`.
+    /// Returns the last entry that compaction should remove so that about `bytes` of log remain. Its index is at most
+    /// `limit`.
     pub(super) fn compaction_point(&self, bytes: usize, limit: Index) -> Option<LogPosition> {
         let mut left = self.bytes;
         let mut point = None;

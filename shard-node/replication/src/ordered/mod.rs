@@ -27,8 +27,9 @@
 //!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
 //!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
 //!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule 3).
-//! 4. *The primary cannot get a lease.* It releases the promises, so that members that can reach each other can take
-//!    over. The primary gives them time to do so before it continues alone.
+//! 4. *The primary cannot get a lease.* It releases the backups from their promises, so that members that can reach
+//!    each other can take over. The primary gives them time to do so before it removes them from the in-sync set and
+//!    continues alone.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
 //!    KIP-101). If an old primary's last entries conflict with the new primary's log, the old primary removes them. A
 //!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule 5).

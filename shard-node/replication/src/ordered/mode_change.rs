@@ -51,7 +51,8 @@ impl OrderedReplica {
             return;
         };
         let held = self.reached(self.disk.persisted(), Index::ZERO, |peer| peer.persisted);
-        // A change to the current mode cancels an earlier request. It must also succeed while replicas are missing.
+        // A request for the mode that the group already has cancels an earlier request. Such a cancellation must
+        // succeed even while replicas are missing.
         let cancels = change.to == self.mode();
         if !cancels && (!self.are_all_replicas_close(now.mono) || held < self.commit) {
             return;
@@ -96,7 +97,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Makes all members hold the current log before `async` commits continue (mode rule 4).
+    /// Sets the barrier to the end of the log. `async` commits then wait until all members of the in-sync set hold the
+    /// log up to there (mode rule 4).
     pub(super) fn protect_log(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index;
@@ -106,8 +108,9 @@ impl OrderedReplica {
     /// Exchanges configurations if the sender or this replica has missed a mode change (mode rule 3). Returns whether
     /// this replica may process the message.
     ///
-    /// A replica in the old mode would misread the message. For example, a `sync` backup that lacks a committed entry
-    /// concludes that its disk has reverted, but in the other modes this is normal.
+    /// A replica that is still in the old mode would misread the message. For example, a `sync` backup that lacks a
+    /// committed entry concludes that its disk has reverted. In the other modes, a backup can normally lack committed
+    /// entries.
     pub(super) fn agree_on_mode(&self, now: Now, from: NodeId, message: &Message, effects: &mut Vec<Effect>) -> bool {
         if message.header.mode_change == self.mode_change_number() {
             return true;

@@ -52,7 +52,8 @@ impl Pace {
         self.timed = None;
     }
 
-    /// Current average. None if no recent entry was measured.
+    /// Returns the average time that the replica takes to persist an entry. None if the last measurement is older than
+    /// `remove_after`.
     fn current(&self, now: Mono, limits: &SlowLimits) -> Option<Duration> {
         let (average, measured) = self.average?;
         (now.since(measured) < limits.remove_after).then_some(average)

@@ -61,13 +61,14 @@ bugs! {
     ForgetGrace,
     /// The lease does not count the members of a proposed in-sync set.
     LeaseIgnoresProposal,
-    /// A learner joins the in-sync set on the basis of an old heartbeat acknowledgement.
+    /// A learner joins the in-sync set although its last heartbeat acknowledgement is old, so it may be unreachable.
     AdmitUnreachable,
-    /// A primary without a lease keeps asking for promises.
+    /// A primary without a lease keeps asking its backups to promise not to take over.
     HoldWithoutLease,
     /// A compare-and-swap with an unknown outcome counts as failed.
     UnknownIsLost,
-    /// A backup measures staleness from the last heartbeat instead of from its own returned clock reading.
+    /// A backup measures staleness from the arrival of the last heartbeat. It should measure from its own clock reading
+    /// that the primary sent back.
     StalenessFromContact,
     /// A new primary serves reads before its no-op is committed.
     ServeBeforeNoop,
@@ -97,7 +98,7 @@ bugs! {
     TimeGoesBack,
     /// Replicated time follows the primary's wall clock, even if the clock jumps.
     FollowWallClock,
-    /// A replica on an older copy of its disk keeps its data id and campaigns.
+    /// A replica whose disk has reverted to an older copy keeps its data id and campaigns.
     TrustOldCopy,
     /// `raft`: inherited entries count as committed once a majority holds them.
     CommitInherited,
@@ -111,10 +112,10 @@ bugs! {
     RequestBeforeDurable,
     /// `raft`: a primary that has lost its majority leads the same epoch again.
     LeadAgain,
-    /// `raft`: the next change of the voters does not wait until the last one is committed.
+    /// `raft`: the primary starts a new change of the voters before the previous change is committed.
     ChangeTooSoon,
     /// `raft`: a voter that has lost its data is replaced in one step.
     ReplaceInOneStep,
-    /// `paxos`: the winner of an election leads without the entries that its voters hold.
+    /// `paxos`: the winner of an election starts to lead without fetching the entries that it lacks from its voters.
     LeadWithLess,
 }

@@ -51,13 +51,13 @@ pub(super) struct Primary {
     /// in `async`, a lease.
     pub(super) withheld: Option<Mono>,
     pub(super) next_heartbeat: Mono,
-    /// Last time that the lease was valid. A new primary starts with a time in the future, because it may have to
-    /// remove silent members before it can get a lease.
+    /// Last time that the lease was valid. A new primary initializes this to a future time, because it may have to
+    /// remove silent members before it can get its first lease.
     leased: Mono,
     /// The primary has released the promises for all heartbeats sent up to this time on its own clock. These promises
     /// never count towards a lease again.
     pub(super) released: Option<Mono>,
-    /// Whether the newest heartbeats asked for promises.
+    /// Whether the newest heartbeats asked the backups to promise not to take over.
     asking: bool,
     /// The newest confirming round. `round_open` is set while it is in flight.
     pub(super) round: u64,
@@ -70,8 +70,9 @@ pub(super) struct Primary {
     /// each of them has failed or is still in progress.
     pub(super) slow_hand_overs: u32,
     pub(super) last_transfer: u64,
-    /// In `raft` and `paxos`: index of the no-op that follows the last change of the voters. The next change waits until
-    /// it is committed. In `async`: the last index that every member must hold (mode rule 4).
+    /// An index that must be replicated before the primary proceeds. In `raft` and `paxos`, it is the no-op after the
+    /// last change of the voters, and the next change waits until it is committed. In `async`, it is the last index
+    /// that every member must hold (mode rule 4).
     pub(super) barrier: Index,
 }
 
@@ -82,15 +83,16 @@ impl Primary {
         self.ends_doubt.drain(..committed).collect()
     }
 
-    /// Gives up the lease. From now on, only promises for later heartbeats count.
+    /// Gives up the lease and releases the backups' promises not to take over. Only promises for later heartbeats count
+    /// towards a new lease.
     pub(super) fn release_promises(&mut self, now: Mono) {
         self.released = Some(now);
         self.asking = false;
         self.peers.values_mut().for_each(|p| p.heartbeat_ack = None);
     }
 
-    /// Resumes asking for promises in heartbeats. The primary keeps asking for at least `retry_after`, even if not all
-    /// members answer.
+    /// Makes heartbeats ask the backups again to promise not to take over. The primary keeps asking for at least
+    /// `retry_after`, even if not all members answer.
     pub(super) fn ask_again(&mut self, now: Mono) {
         self.leased = self.leased.max(now);
         self.asking = true;
@@ -218,8 +220,8 @@ impl OrderedReplica {
     /// Appends a no-op if the group's replicated time has reached `due` and no other entry will advance the state
     /// machine's time.
     ///
-    /// This needs a lease even in `sync`, because a primary without one may have been deposed. No client waits for the
-    /// no-op, so loss certificates do not count it.
+    /// The primary needs a lease for this no-op even in `sync`, because a primary without a lease may have been
+    /// deposed. No client waits for the no-op, so loss certificates do not count it.
     pub(super) fn on_expiry_tick(&mut self, now: Now, due: ReplicatedTime, effects: &mut Vec<Effect>) {
         let on_its_way = self.applied < self.log.last().index;
         if on_its_way || self.lease_until(now.mono).is_none() || self.admission(now).take_one(false).is_err() {
@@ -315,8 +317,8 @@ impl OrderedReplica {
         awaited.fold(reach, |reach, peer| reach.min(peer.persisted))
     }
 
-    /// Answers committed proposals. If `min_in_sync` is not met, or the lease is invalid in `async`, the answers wait
-    /// for at most `acknowledge_within` and are then UNKNOWN.
+    /// Answers committed proposals. The primary withholds the answers while it has fewer than `min_in_sync` members or,
+    /// in `async`, no valid lease. After `acknowledge_within`, it answers UNKNOWN.
     fn answer_proposals(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let need = self.options.min_in_sync;
         let listed = self.hard.configuration.in_sync.len() >= need;
@@ -396,12 +398,12 @@ impl OrderedReplica {
         self.advance(now, effects);
     }
 
-    /// Whether heartbeats ask backups to promise not to take over. Heartbeats ask while the primary has a lease or can
-    /// get one.
+    /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has a lease or
+    /// can still get one.
     ///
-    /// A primary without a lease serves nothing, so members that can reach each other must be free to take over. Before
-    /// it releases the promises, the primary has `retry_after` to remove a silent member. It asks for promises again
-    /// once every member that the lease needs answers.
+    /// A primary without a lease serves nothing, so it must let members that can reach each other take over. It first
+    /// has `retry_after` to remove a silent member, and then releases the promises. It asks for promises again once all
+    /// members that are needed for the lease respond.
     ///
     /// A member with a slow disk answers late. A failover would not help, because the next primary would also wait for
     /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.

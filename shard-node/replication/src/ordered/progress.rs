@@ -39,8 +39,8 @@ pub(super) struct PeerProgress {
     pub(super) flow: Flow,
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
-    /// The newest heartbeat that the peer acknowledged with a promise not to take over, as a reading of this node's
-    /// clock.
+    /// Send time, on this node's clock, of the newest heartbeat that the peer acknowledged with a promise not to take
+    /// over.
     pub(super) heartbeat_ack: Option<Mono>,
     /// The newest heartbeat that the peer acknowledged, with or without a promise. Only a recent one proves that the
     /// link works in both directions.
@@ -51,7 +51,7 @@ pub(super) struct PeerProgress {
     pub(super) own_clock: Option<Mono>,
     /// Last time that the peer acknowledged a new heartbeat.
     pub(super) heard: Mono,
-    /// Last time that `persisted` advanced, or that the peer lacked nothing.
+    /// Last time that `persisted` advanced, or that the peer was fully caught up.
     pub(super) moved: Mono,
     /// Since when the peer has lagged by more than `lag_entries`.
     pub(super) lagging: Option<Mono>,
@@ -60,7 +60,7 @@ pub(super) struct PeerProgress {
     /// Number of snapshots sent to the peer since it was last in the in-sync set. In `raft` and `paxos`: since it last held
     /// all committed entries.
     pub(super) transfers: u32,
-    /// When commits last began to wait for this learner.
+    /// When the primary last began to delay commits so that this learner can catch up.
     pub(super) awaited: Option<Mono>,
     /// How fast the peer's disk is.
     pub(super) pace: Pace,

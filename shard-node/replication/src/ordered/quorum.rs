@@ -5,8 +5,8 @@ use super::progress::PeerProgress;
 use fulcrum_types::Member;
 
 impl OrderedReplica {
-    /// The highest value that a quorum has reached. `own` is the value of this replica, `of` returns that of a peer,
-    /// and `nothing` is the value of an unknown peer.
+    /// Returns the highest value that a quorum has reached, such as a persisted index or an acknowledged heartbeat.
+    /// `own` is this replica's value, `of` returns a peer's value, and `nothing` is the value for an unknown peer.
     ///
     /// In `sync` and `async`, the quorum is all members of the current in-sync set and of every unsettled proposal
     /// (rule 2). In `raft` and `paxos`, it is a majority of the voters.

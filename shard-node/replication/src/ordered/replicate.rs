@@ -74,8 +74,8 @@ impl OrderedReplica {
     }
 
     /// Returns the state of the peer that sent this acknowledgement. None if the sender is not a peer, or if the
-    /// message is from an earlier incarnation (rule 4). `heartbeat_ack` orders the incarnations: within an epoch, a
-    /// later incarnation acknowledges later heartbeats.
+    /// message is from an earlier incarnation of the peer (rule 4). Within an epoch, a later incarnation acknowledges
+    /// later heartbeats, so `heartbeat_ack` shows which incarnation is newer.
     fn hear(
         &mut self,
         now: Now,
@@ -270,7 +270,8 @@ impl Sender<'_> {
         }
         peer.flow = Flow::Probe { asked: Some(self.now) };
         if peer.next <= log.compacted().index {
-            // The peer needs a snapshot. Send a plain heartbeat, so that the peer still renews its promise.
+            // The peer needs a snapshot. Send a heartbeat without entries, so that the peer still renews its promise
+            // not to take over.
             self.append(peer, Index::ZERO, Vec::new(), effects);
             return;
         }

@@ -21,7 +21,7 @@ use super::core::OrderedReplica;
 use fulcrum_types::{Mono, Now, ReplicatedTime};
 use std::time::Duration;
 
-/// Corrections change the speed by 1/20, which is 5 %.
+/// Divisor for gradual corrections: replicated time runs faster or slower by 1/20, which is 5 %.
 const SLEW: u32 = 20;
 
 /// The group's time since the Unix epoch, as far as this incarnation knows it.
@@ -94,7 +94,7 @@ impl OrderedReplica {
         reading.max(self.log.last_time())
     }
 
-    /// The current time, as sent in heartbeats.
+    /// Returns the group's current replicated time, which the primary sends in heartbeats.
     pub(super) fn current_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.time.at(now).map(|time| time.max(self.log.last_time()))
     }

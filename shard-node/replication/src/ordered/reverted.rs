@@ -15,9 +15,9 @@
 //! restarted replica campaigns, it asks the other members for the extent of their logs. It never campaigns while one of
 //! them has a longer log.
 //!
-//! If the disks of all members have reverted, the replica with the most advanced log starts the group, even if it was
-//! not a member. It follows the forced start procedure and opens a loss certificate. If any replica has not answered,
-//! the group waits for an operator, because that replica may have a longer log.
+//! If the disks of all members of the in-sync set have reverted, the replica with the most advanced log becomes
+//! primary, even if it was not a member. It follows the forced start procedure and opens a loss certificate. If any
+//! replica has not answered, the group waits for an operator, because that replica may have a longer log.
 //!
 //! Limitation: a reversion goes undetected if the copy was made after the last increment of the disk version and no
 //! other member answers.
@@ -64,8 +64,8 @@ impl OrderedReplica {
     /// Compares this replica's log with that of another replica. Gives up the data id if a committed entry is missing
     /// here.
     ///
-    /// Only the commit index of a listed member counts. After a forced start, other replicas can still hold committed
-    /// entries of the lost history.
+    /// The sender's committed position counts only if the configuration lists the sender as a member. After a forced
+    /// start, other replicas can still hold committed entries of the lost history.
     pub(super) fn compare_extent(
         &mut self,
         from: NodeId,
@@ -127,9 +127,10 @@ impl OrderedReplica {
         self.starter_after_reversion().is_some() || (self.has_too_many_reverted() && reports_pending)
     }
 
-    /// The replica that starts the group without an operator after the disks of all members have reverted. It has the
-    /// most advanced log of all replicas. None if a replica has not answered, because that replica may have a longer
-    /// log. Also none if a replica knows a newer configuration, which may list members with intact disks.
+    /// Returns the replica that becomes primary without an operator after the disks of all members have reverted. This
+    /// is the replica with the most advanced log. Returns `None` if any replica has not answered, because it may have a
+    /// longer log. Also returns `None` if a replica knows a newer configuration, which may list members with intact
+    /// disks.
     pub(super) fn starter_after_reversion(&self) -> Option<NodeId> {
         let c = &self.hard.configuration;
         if c.in_sync.is_empty() || !self.has_too_many_reverted() {

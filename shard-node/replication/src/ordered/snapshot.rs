@@ -21,8 +21,8 @@ use std::time::Duration;
 /// Maximum number of chunks that the runner has passed and the peer has not confirmed.
 const WINDOW: u64 = 2;
 
-/// Id of a transfer from a voter. An epoch has at most one such transfer. The primary's transfer ids start at 1, so its
-/// transfers replace the voter's transfer.
+/// Transfer id of the snapshot that a voter sends to an election winner in `paxos`. An epoch has at most one such
+/// transfer. The primary's transfer ids start at 1, so they take precedence over this one.
 pub(super) const FROM_VOTER: TransferId = TransferId(0);
 
 /// State of a transfer at the sender.
@@ -309,7 +309,8 @@ impl Outgoing {
         }
     }
 
-    /// Chunks requested from the runner that have not arrived. Returns 0 if the peer has confirmed all sent chunks.
+    /// Returns the number of chunks that were requested from the runner but not supplied yet. Returns 0 if the peer has
+    /// confirmed all sent chunks.
     fn wanted_in_flight(&self) -> u64 {
         let come = self.unheld.back().map_or(0, |chunk| chunk.number + 1);
         if self.unheld.is_empty() { 0 } else { self.asked - come }

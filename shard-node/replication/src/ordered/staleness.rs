@@ -15,7 +15,8 @@ use fulcrum_types::{Index, Mono};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of proofs that wait until their index is applied. Beyond it, the oldest is dropped.
+/// Maximum number of staleness proofs that wait until their commit index is applied. Above this limit, the oldest proof
+/// is dropped.
 const MAX_PENDING: usize = 64;
 
 #[derive(Clone, Debug, Default)]
@@ -50,7 +51,8 @@ impl Staleness {
         }
     }
 
-    /// The time before which the applied state provably contains every acknowledged write, if known.
+    /// Returns a time, on this node's clock, such that the applied state provably contains every write acknowledged
+    /// before it. `None` if there is no proof.
     pub(super) fn now(&self) -> Option<Mono> {
         self.applied
     }

@@ -42,7 +42,8 @@ fn a_primary_that_may_lack_entries_does_not_report_that_nothing_was_lost() {
     let mut rig = Rig::new(Mode::Async, |_, restored| {
         restored.hard_state = Some(hard(configuration(2, 1, ME, &[1, 2, 3]), 14, 1));
         restored.log = entries(1..=14, 1);
-        // An unclean stop lost acknowledged entries after index 14, so the replica has a new data id (rule 5).
+        // Simulate an unclean stop that lost acknowledged entries after index 14. The replica therefore starts with a
+        // new data id (rule 5).
         restored.data = DataId(77);
     });
     rig.configure(configuration(3, 2, 2, &[2, 3]));
@@ -60,7 +61,8 @@ fn entries_that_a_later_primary_may_have_acknowledged_count_as_acknowledged() {
     let mut rig = Rig::new(Mode::Async, |_, _| {});
     rig.configure(new_group(&[1, 2, 3]));
     rig.win();
-    // A second wall clock gives the primary a majority. It can then set the replicated time and accept writes.
+    // Let n2 send a message, which carries its wall clock. The primary then knows the clocks of a majority, so it can
+    // set the replicated time and accept writes.
     rig.hear(
         2,
         1,
@@ -72,7 +74,8 @@ fn entries_that_a_later_primary_may_have_acknowledged_count_as_acknowledged() {
     let commands = (0..4).map(|i| Proposal::new(ProposalId(i), "put".into())).collect();
     rig.take(Input::Propose { commands });
     assert_eq!(rig.status().last, at(5, 1));
-    // Epoch 2 keeps all entries and adds one. Epoch 3 starts from a backup that lagged far behind.
+    // The primary of epoch 2 keeps all entries and adds one. The primary of epoch 3 is a former backup that had only
+    // the first 3 entries.
     rig.configure(configuration(3, 2, 2, &[2, 3]));
     rig.hear(2, 2, 3, append(at(5, 1), entries(6..=6, 2), 6, heartbeat(10)));
     rig.configure(configuration(4, 3, 3, &[3]));

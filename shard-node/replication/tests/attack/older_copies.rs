@@ -1,4 +1,5 @@
-//! A replica on an older copy of its disk does not lead. A replica on its newest disk keeps its data id.
+//! Tests disks that have reverted to an older copy. A replica on such a disk must not lead, and a replica on an intact
+//! disk must keep its data id.
 
 use crate::rig::{ME, Rig, append, at, changes, configuration, entries, hard, heartbeat, new_group};
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
@@ -70,7 +71,8 @@ fn campaigns_against(rig: &mut Rig, last: LogPosition) -> bool {
     false
 }
 
-/// Heartbeat data for incarnation `boot` of this replica. The rig runs incarnation 100.
+/// Heartbeat data addressed to the incarnation of this replica with boot id `boot`. The replica under test has boot id
+/// 100.
 fn heartbeat_to(boot: u64) -> HeartbeatClocks {
     HeartbeatClocks {
         returned_boot: BootId(boot),
@@ -92,8 +94,8 @@ fn a_match_in_an_older_epoch_does_not_confirm_a_log() {
 #[test]
 fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
-    // After this message, the earlier incarnation acknowledged entries up to index 9. The older copy of its disk lacks
-    // these entries.
+    // Deliver a delayed message that is addressed to the earlier incarnation (boot id 99). That incarnation later
+    // acknowledged entries up to index 9, which the restored older copy of the disk lacks.
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(99)));
     assert!(
         !campaigns_against(&mut rig, at(9, 2)),
@@ -105,7 +107,7 @@ fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
 fn a_message_to_this_incarnation_confirms_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(100)));
-    // n3 may hold more entries, but none of them was acknowledged.
+    // The replica must campaign although n3 has a longer log, because none of the additional entries was acknowledged.
     assert!(campaigns_against(&mut rig, at(9, 2)));
 }
 
@@ -151,6 +153,7 @@ fn a_member_on_a_disk_copy_from_its_time_as_a_learner_gives_up_its_data_id() {
         restored.reverted = true;
     });
     let effects = rig.configure(configuration(5, 1, 2, &[1, 2, 3]));
-    // If the replica kept its data id, a group whose members all run on older copies would wait for an operator.
+    // The replica must give up its data id. Otherwise a group whose members all run on older copies of their disks
+    // would wait for an operator.
     assert!(gives_up_data_id(&effects));
 }

@@ -241,7 +241,8 @@ pub fn append(previous: LogPosition, entries: Vec<Entry>, commit: u64, heartbeat
     }
 }
 
-/// Heartbeat data that asks for a promise and returns no clock reading.
+/// Heartbeat data that asks the backup to promise not to take over. It does not return a reading of the backup's clock,
+/// so it proves no staleness bound.
 pub fn heartbeat(clock: u64) -> HeartbeatClocks {
     HeartbeatClocks {
         primary_clock: Mono(clock),

@@ -60,7 +60,7 @@ fn a_delayed_snapshot_does_not_replace_a_longer_log() {
     );
 }
 
-/// Duration of one snapshot transfer to replica 3, a slow learner, in rounds of load.
+/// Number of load rounds that one snapshot transfer to the slow learner (replica 3) takes.
 const ROUNDS: u64 = 12;
 
 /// State of replica 3 and of the transfers to it.

@@ -21,14 +21,14 @@ impl Simulation {
             Mode::Paxos => Mode::Raft,
         };
         w.request_mode(next);
-        // Disable disk loss once the group may have been in `async`, because a disk can then hold the only record of
-        // lost entries.
+        // Disable the disk-loss fault once the group may have been in `async`. From then on, one disk can hold the only
+        // record of lost entries.
         self.loses_disks = next.is_voting() && (self.loses_disks || w.configuration.mode_change.is_none());
     }
 
     fn disturb_mode_change(&mut self) {
         if self.rng.chance(60) {
-            // A change needs all replicas in sync.
+            // Repair all faults first, because a mode change needs all replicas in sync.
             self.repair();
             self.world.blind.clear();
             self.world.metadata = Metadata::Up;

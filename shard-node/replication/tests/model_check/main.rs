@@ -51,8 +51,8 @@ fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> 
     let mut options = Options::new(GroupId(1), NodeId(1), mode);
     // One entry per message, so that a replica can hold a part of the primary's log.
     options.append_bytes = 1;
-    // The heartbeat interval is so short that no timeout expires by itself. A whole search path lasts only a few
-    // heartbeats.
+    // Use a heartbeat interval so short that no timeout expires unless an action forces it. A whole search path lasts
+    // only a few heartbeats.
     options.heartbeat = Duration::from_nanos(state::HEARTBEAT);
     let mut world = World::new(options, 3);
     prepare(&mut world);

@@ -14,7 +14,7 @@ const LONG: u64 = 60_000_000_000;
 /// Interval between heartbeats, in nanoseconds.
 pub const HEARTBEAT: u64 = 1_000_000;
 const WALL: u64 = 1_000_000;
-/// Two replicas find their last common entry within this many round trips.
+/// Upper bound on the round trips that two replicas need to find their last common entry.
 const ROUND_TRIPS: usize = 6;
 const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -86,7 +86,7 @@ impl Node {
 pub struct Budget {
     /// The highest epoch that a path may reach.
     pub epochs: u64,
-    /// Changes of the list of replicas.
+    /// Remaining number of changes to the list of replicas.
     pub changes: u8,
     pub writes: u8,
     pub restarts: u8,
@@ -98,8 +98,8 @@ pub enum Action {
     /// A primary or a candidate exchanges messages with a peer until the state of either changes. The `bool`
     /// says whether the last response of the peer arrives.
     Exchange(NodeId, NodeId, bool),
-    /// All promises and timeouts of the replica end. A primary gives up its epoch. Any other replica campaigns for the
-    /// epoch after the given epoch.
+    /// Expires all promises and timeouts of the replica. A primary steps down. Any other replica campaigns for the
+    /// epoch after the given one.
     Timeout(NodeId, Epoch),
     Write(NodeId),
     /// The first node, a primary, learns that the second node should leave or rejoin the group.
@@ -182,7 +182,8 @@ impl State {
             actions.extend(others().flat_map(|peer| [false, true].map(|flag| Action::Exchange(id, peer, flag))));
         }
         if !node.leads() {
-            // A candidate can learn of any newer epoch from the replies to its probes.
+            // Add one `Timeout` action for each epoch from this replica's own to the newest. A candidate could learn of
+            // any of these epochs from the replies to its probes.
             let newest = self.nodes.iter().map(|n| n.status.epoch.0).max().unwrap_or_default();
             let after = node.status.epoch.0..=newest.min(budget.epochs - 1);
             actions.extend(after.map(|epoch| Action::Timeout(id, Epoch(epoch))));

@@ -139,7 +139,7 @@ fn group(words: &[&str]) -> Result<World, String> {
     Ok(World::new(options, nodes))
 }
 
-/// Commands for clients, operators, time, and single messages or writes.
+/// Runs a script command that acts as a client or operator, advances time, or completes a single message or disk write.
 fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     match verb {
         "run" => world.pass(number(rest.first())?),
@@ -245,7 +245,7 @@ fn act(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Delivers the messages of a held link one by one, until the recipient's log reaches index `last`.
+/// Delivers the messages queued on a held-back link one by one, until the recipient's log reaches index `last`.
 fn deliver_through(world: &mut World, from: NodeId, to: NodeId, last: Index) -> Result<(), String> {
     while world.nodes.get(&to).ok_or("unknown node")?.volatile.last() < last {
         if !world.deliver(from, to) {
@@ -256,7 +256,7 @@ fn deliver_through(world: &mut World, from: NodeId, to: NodeId, last: Index) -> 
     Ok(())
 }
 
-/// Commands that begin or end faults.
+/// Runs a script command that injects or repairs a fault.
 fn disturb(world: &mut World, verb: &str, rest: &[&str]) -> Result<bool, String> {
     if verb == "heal" {
         world.partitioned.clear();

@@ -11,7 +11,7 @@ impl Simulation {
     /// faulty replica.
     pub fn disturb_voters(&mut self, steps: u64) {
         if self.rng.chance(70) {
-            // All replicas are voters when the faults begin.
+            // Wait until all replicas are voters before the faults begin.
             self.world.pass(1_000 * self.ids.len() as u64);
         }
         // In half of the runs, time passes so fast that each phase has an election, and many elections are interrupted.
@@ -82,7 +82,7 @@ impl Simulation {
         let Some(primary) = self.newest_primary() else { return };
         let other = self.node();
         if self.rng.chance(50) {
-            // The messages that the primary sent last are lost.
+            // Drop the primary's messages that are still in flight.
             self.world.wires.retain(|(from, _), _| *from != primary);
         }
         match self.rng.below(10) {

@@ -138,8 +138,8 @@ impl World {
             .for_each(|(_, seen, _)| *seen = newest.min(*seen));
     }
 
-    /// All opened certificates: old epoch, new epoch, and whether the disks together know the extent of the loss.
-    /// Optionally leaves out the records of one disk.
+    /// Returns all opened loss certificates. Each has the old epoch, the new epoch, and whether the records on all
+    /// disks together determine what was lost. Ignores the disk of node `without`, if given.
     pub fn certificates(&self, without: Option<NodeId>) -> Vec<(Epoch, Epoch, bool)> {
         let disks = || {
             self.nodes
@@ -177,8 +177,8 @@ impl World {
         opened.collect()
     }
 
-    /// Checks proposals that were answered before earlier ones because they resolve in-doubt transactions. They must be
-    /// committed, and durable on the named nodes.
+    /// Checks proposals that the primary acknowledged out of order because they resolve in-doubt transactions. They
+    /// must be committed, and durable on the nodes in `by`.
     pub fn acknowledged_alone(&mut self, id: NodeId, at: &[Index], by: &[NodeId]) {
         for index in at {
             if *index > self.nodes[&id].commit {
@@ -341,7 +341,7 @@ impl World {
         let Some(fresh) = permit.fresh_as_of else { return };
         let age = now.since(fresh);
         let bound = age + age * permit.drift_ppm / 1_000_000;
-        // The two clocks can differ by the drift bound.
+        // Add slack, because the node's clock can differ from real time by the drift bound.
         let slack = Duration::from_millis(2) + bound * self.options.drift_ppm / 1_000_000;
         let before = self.time.saturating_sub((bound + slack).as_millis() as u64 + 1);
         let missed = self

@@ -73,7 +73,8 @@ impl Disk {
         }
     }
 
-    /// Makes the applied state durable, up to the end of the durable log. The state machine writes to the same journal.
+    /// Copies the applied state from `volatile` to this durable disk, up to the end of the durable log. This models a
+    /// state machine that shares its journal with the log.
     pub fn adopt_state(&mut self, volatile: &Disk) {
         if self.hard.as_ref().map(|h| h.data) != volatile.hard.as_ref().map(|h| h.data) {
             return;

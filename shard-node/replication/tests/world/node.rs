@@ -75,7 +75,7 @@ impl Node {
         self.ppm = ppm;
     }
 
-    /// Remembers the record that this input contains, if it is the newest one.
+    /// Remembers the configuration from the metadata store that `input` carries, if it is newer than any seen so far.
     pub fn note_record(&mut self, input: &Input) {
         let record = match input {
             Input::Configuration { configuration } => configuration,

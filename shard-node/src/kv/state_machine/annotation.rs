@@ -17,7 +17,8 @@ pub(super) struct EntryAnnotation {
     /// Indexes, within the entry, of the writes that had no effect: the condition failed, or there was nothing to
     /// delete.
     pub(super) unchanged: Vec<u32>,
-    /// Writes that replaced an expired value, with the version of that value.
+    /// Writes that replaced an expired value: the index of the write within the entry, and the version of the expired
+    /// value.
     pub(super) upon_expired: Vec<(u32, Version)>,
     /// Expired values that were removed after the writes: their keys and versions.
     pub(super) expired: Vec<(Bytes, Version)>,

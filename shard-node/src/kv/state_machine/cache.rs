@@ -1,4 +1,4 @@
-//! Cache of hot records, which saves lookups in the store.
+//! Cache of frequently read records. It avoids lookups in the store.
 //!
 //! The cache has a young and an old generation. A hit in the old generation moves the record to the young generation.
 //! When the young generation is full, it replaces the old generation, whose records are dropped. The cache never

@@ -94,7 +94,7 @@ impl StateMachine {
                 .filter(|known| known.id == id || known.is_active(moment.time))
             {
                 Some(known) if known.id != id => return ApplyOutcome::Rejected(ApplyRejection::PausedForBackup),
-                // This is a repeated step. It must not start a new pause.
+                // This `Pause` is a duplicate. It must not start a new pause.
                 Some(known) if known.is_active(moment.time) => CutAnswer::Paused(known.point),
                 Some(_) => CutAnswer::Lapsed,
                 None => {

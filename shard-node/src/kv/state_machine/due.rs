@@ -73,8 +73,8 @@ impl StateMachine {
             // The tombstone keeps the version of the value. A reader that saw the expired key as absent therefore sees
             // the same state after the removal.
             //
-            // If an entry writes a key twice, both writes have the same version. `at_ms` can then be the expiry time of
-            // the first write, which no longer applies.
+            // If a log entry writes a key twice, both writes have the same version. `at_ms` may then be the obsolete
+            // expiry time of the first write, so compare the expiry times too.
             Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms => {}
             Content::Value { .. } => {
                 self.bury(store, &key, replaced, version, now);
@@ -116,7 +116,7 @@ pub(super) struct Due {
 /// An entry of a time-ordered index.
 pub(super) struct DueEntry {
     pub(super) at_ms: u64,
-    /// The complete key.
+    /// The complete index key, including its prefix and the time.
     pub(super) index_key: Bytes,
     /// The part of the key after the time.
     pub(super) own: Bytes,

@@ -80,8 +80,8 @@ pub struct Limits {
     pub retry_bytes: usize,
     /// Maximum age of a transaction, from its begin to its decision.
     pub max_transaction_age: Duration,
-    /// How far a timestamp may be ahead of this group's replicated time. The timestamp may come from a group whose
-    /// replicated time is further ahead.
+    /// How far a timestamp may be ahead of this group's replicated time. This allows for timestamps issued by other
+    /// groups, whose replicated time may be ahead.
     pub spread: Duration,
     /// Maximum number of transactions that are prepared and not resolved.
     pub prepared: usize,
@@ -261,7 +261,7 @@ pub struct StateMachine {
     limits: Limits,
     applied: Applied,
     retries: RetryTable,
-    /// No record is due before this time.
+    /// No value expiry or tombstone removal is due before this replicated time.
     next_due_ms: u64,
     cache: Cache,
     /// Annotation of the entry that is being applied.

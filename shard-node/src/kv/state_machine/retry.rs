@@ -1,8 +1,8 @@
 //! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
 //! twice.
 //!
-//! The same condition decides when an outcome is dropped and when its request is rejected: issue time + retention <
-//! replicated time. Both use the time in the log, so no clock error can apply a request twice.
+//! The table drops an outcome and rejects retries of its request under the same condition: issue time + retention <
+//! replicated time. Both checks use the time in the log, so a clock error cannot cause a request to be applied twice.
 //!
 //! A client can have several requests in flight. The table therefore keeps all outcomes above the client's low-water
 //! mark, and rejects requests below the mark.
@@ -203,7 +203,8 @@ impl RetryTable {
             let taken = OUTCOME_BYTES + record.len();
             known.kept.insert(key.sequence, taken);
             self.bytes += taken;
-            // The key is new, as `check` has established. Most outcomes are dropped before they are written to disk.
+            // `put_new` is safe, because `check` has established that the key is new. Most outcomes are then dropped
+            // before they reach the disk.
             store.put_new(Space::State, place.outcome(key.client, key.sequence), record);
         }
         self.changed.insert(key.client);
@@ -282,7 +283,8 @@ impl RetryTable {
     }
 }
 
-/// Whether a request's client id has expired. The same test drops outcomes and rejects requests.
+/// Whether a request's client id has expired. This one check decides both when outcomes are dropped and when requests
+/// are rejected.
 fn is_expired(issued_at_ms: u64, limits: &Limits, now: ReplicatedTime) -> bool {
     issued_at_ms.saturating_add(limits.retention_ms()) < now.0
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 const GROUP: GroupId = GroupId(4);
 
-/// The command of one write request.
+/// Builds the log entry payload for one write request.
 fn writes(idempotency: Option<IdempotencyKey>, ops: Vec<WriteOp>) -> Payload {
     Payload::Command(encode_writes(&[WriteRequest::new(idempotency, ops)]))
 }

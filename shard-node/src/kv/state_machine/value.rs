@@ -45,8 +45,8 @@ impl ValueRecord {
         }
     }
 
-    /// Returns a copy of the record whose value points into `encoded`. The original value may be a slice of a large
-    /// message.
+    /// Returns a copy of the record whose value points into `encoded`. Caching the original value could keep a large
+    /// message buffer in memory.
     pub(super) fn backed_by(&self, encoded: &Bytes) -> Self {
         let content = match &self.content {
             Content::Value { value, expires_at_ms } => {

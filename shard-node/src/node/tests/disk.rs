@@ -17,7 +17,8 @@ fn hard(data: u64) -> LogChange {
     })
 }
 
-/// Runs an incarnation that writes a hard state and two entries and applies the first.
+/// Prepares `disk` with data from an earlier run of the node, which writes a hard state and two entries and applies the
+/// first entry.
 fn earlier_incarnation(disk: &MemoryDisk, fsync: Fsync, clean: bool) {
     let mut bench = Bench::on(disk.clone(), options(Mode::Sync, fsync));
     bench.effects(

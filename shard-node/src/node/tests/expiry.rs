@@ -50,7 +50,8 @@ fn brief_values(count: usize) -> Bench {
     bench
 }
 
-/// Ticks every 10 ms during the period. Returns the due times of the expiry ticks that the core received.
+/// Ticks the node every 10 ms from `from_ms` until `until_ms`. Returns the `due` time of each `ExpiryTick` input that
+/// the core received.
 fn expiry_ticks(bench: &mut Bench, from_ms: u64, until_ms: u64) -> Vec<u64> {
     for ms in (from_ms..until_ms).step_by(10) {
         bench.handle(ms, Event::Tick { disk_healthy: true });

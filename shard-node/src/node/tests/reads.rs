@@ -161,7 +161,8 @@ fn an_async_keyspace_has_no_linearizable_reads() {
     assert_eq!(replies[1].1.as_ref().unwrap().receipt.achieved, Level::Session);
 }
 
-/// Reporting an outcome acknowledges the write, so a primary needs a valid lease for it.
+/// Returning the outcome of an earlier write amounts to acknowledging that write, so the primary must hold a valid
+/// lease.
 #[test]
 fn an_async_outcome_is_reported_only_under_a_lease() {
     let mut bench = bench(Mode::Async);

@@ -1,5 +1,5 @@
-//! A bank workload on two groups of one node. Coordinators transfer money and can die at any step. Audits read all
-//! accounts, and the node crashes. The tests check only what clients can observe.
+//! A bank workload on two groups of one node. Simulated coordinators transfer money between accounts and can die at any
+//! step. Audits read all accounts. The node crashes at random. The tests check only what clients can observe.
 
 mod bank;
 mod story;
@@ -18,7 +18,7 @@ struct Transfer {
     from: usize,
     to: usize,
     amount: i64,
-    /// The transaction transfers no money and writes a memo in the other group.
+    /// If true, the transaction transfers no money and instead writes a memo key in the other group.
     memo: bool,
     waits: BTreeMap<u64, Participant>,
     step: Step,
@@ -28,7 +28,7 @@ struct Transfer {
 
 enum Step {
     Reading(BTreeMap<GroupId, Observed>),
-    /// The other group is preparing. The field holds the request to send to the home group next.
+    /// The group that is not the home group is preparing. The field holds the prepare to send to the home group next.
     Preparing(PrepareRequest),
     Committing,
     Deciding,

@@ -6,7 +6,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Proposal, ProposalError};
 use fulcrum_types::*;
 
-/// A script that orders all commands from index 1 on, in epoch 1, with disk write 1.
+/// A script for the fake core. It appends all proposed commands to the log from index 1 in epoch 1, as disk write 1.
 fn order(_: Now, input: Input) -> Vec<Effect> {
     let Input::Propose { commands } = input else {
         return Vec::new();
@@ -39,7 +39,8 @@ fn acknowledge(through: u64) -> Vec<Effect> {
     ]
 }
 
-/// Acknowledges an `async` write under a lease that ends at 500 ms, and ends the iteration at `end_ms`.
+/// Makes the fake core acknowledge an `async` write under a lease that expires at 500 ms. Then ends the event loop
+/// iteration at `end_ms` and returns the replies.
 fn async_write_in_an_iteration_that_ends(bench: &mut Bench, end_ms: u64) -> Vec<(u64, Result<Answered, RequestError>)> {
     bench.script(order);
     bench.ask(0, 7, write(vec![put("a", "1")]));

@@ -233,7 +233,8 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         let mut watermark = Watermark::open(&directory).unwrap();
         let repaired = repair(&directory, &mut watermark);
         let left = store.bytes().len();
-        // The damage may increase the engine's sequence number of the last synced batch. Such damage loses no data.
+        // Damage at these offsets hits the engine's sequence number in the last synced batch. It may go undetected if
+        // it increases the number, but it loses no data.
         let grown = (store.ends[2] + 5..store.ends[2] + 13).contains(&at);
         match repaired {
             Ok(()) => {

@@ -16,7 +16,8 @@ const NAME: &str = "storage::tests::full::a_full_disk_is_reported_and_loses_no_a
 const PLACE: &str = "FULCRUM_TEST_SMALL_DISK";
 const BALLAST_MIB: usize = 12;
 
-/// Runs this test again in a child process with its own mount namespace, which mounts a small file system.
+/// The test re-runs itself in a child process with its own mount namespace. The child mounts a small file system and
+/// fills it.
 #[test]
 fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
     if let Some(place) = std::env::var_os(PLACE) {

@@ -79,7 +79,7 @@ fn a_log_is_unchanged_after_a_restart() {
         }
     );
     assert_eq!(opened.log, [entries(1, 4..=7), entries(2, 8..=12)].concat());
-    // The run with entries 1 to 7 stays until none of them is needed.
+    // Entries 1 to 7 share one log record, which stays on disk until all of them are compacted.
     assert_eq!(disk.dump(Space::Log).len(), 2);
     let mut store = open(&disk);
     let mut group = GroupStore::open(&store, GROUP).unwrap().storage;

@@ -66,7 +66,7 @@ fn records(store: &Store, group: GroupId) -> usize {
 /// Returns the total size of all tables, in bytes.
 fn tables(path: &Path) -> u64 {
     let tables = files::all(&path.join("store/keyspaces"));
-    // The engine may delete a table after it was listed.
+    // Skip files that cannot be read, because the engine may delete a table after the directory was listed.
     tables
         .iter()
         .filter_map(|table| table.metadata().ok())

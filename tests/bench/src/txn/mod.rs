@@ -21,8 +21,8 @@ use std::time::Duration;
 
 const NODES: u32 = 3;
 const GROUPS: u32 = 8;
-/// Number of account pairs per caller. With a single pair, each transfer would conflict with the previous one of the
-/// same caller. A transfer's locks are released only shortly after the client has received the response.
+/// Number of account pairs per caller. A transfer's locks are released shortly after the client receives the response.
+/// With a single pair, each transfer would therefore conflict with the same caller's previous transfer.
 const PAIRS_EACH: usize = 16;
 
 pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
@@ -145,8 +145,8 @@ impl TransactionBench {
             move || {
                 let Pair(from, to) = &pairs[next % pairs.len()];
                 next += 1;
-                // These keys are in the groups of the two accounts, because only the part in braces determines the
-                // group.
+                // Each key uses an account name as its partition key (the part in braces), so it falls in the same
+                // group as that account.
                 let (one, other) = (format!("{{{from}}}beside"), format!("{{{to}}}beside"));
                 let commit = client.commit();
                 let commit = commit.put(&name, one, value.clone()).put(&name, other, value.clone());

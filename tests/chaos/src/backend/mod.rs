@@ -1,8 +1,8 @@
 //! The interface of backends. A backend runs a cluster and injects faults into it.
 //!
-//! Scenarios know only members and links. They do not know processes, containers or pods. A backend starts members,
-//! sends them signals and blocks links between them. It must also be able to verify a fault by observation, not by its
-//! own records. If a fault was not observed, the run is invalid ([`crate::faults`]).
+//! Scenarios refer only to cluster members and the network links between them, not to processes, containers or pods. A
+//! backend starts members, sends them signals and blocks links. It must also verify each fault by observing its effect,
+//! not from its own records. If a fault was not observed, the run is invalid ([`crate::faults`]).
 //!
 //! There are three backends: [`process`] runs processes on this machine, [`docker`] runs containers with compose, and
 //! [`kubernetes`] uses pods. A backend reports which faults it cannot inject, and why ([`SupportedFaults`]). Scenarios that need
@@ -91,7 +91,7 @@ pub enum Ability {
     Fill,
     /// Set failpoints of nodes.
     Failpoints,
-    /// Keep links blocked while the member is killed.
+    /// Keep a member's links blocked even while its process is killed.
     Unheard,
     /// Inject faults into the machines of members.
     Machines,
@@ -218,7 +218,7 @@ pub trait Backend: Send {
     /// Name of the backend, for reports.
     fn name(&self) -> String;
 
-    /// The faults that it can inject.
+    /// The faults that this backend can inject.
     fn abilities(&self) -> BTreeSet<Ability>;
 
     /// All members, in the order in which they start.

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The target of a fault. It is determined when the fault is injected.
+/// The target of a fault. It is resolved to a specific cluster member when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultTarget {
     /// The node that leads the most groups of the run. Nodes that lead groups of both replication modes are preferred.
@@ -41,7 +41,7 @@ pub enum FaultTarget {
     Backup,
     /// The target of the previous fault.
     Same,
-    /// This node.
+    /// The node with the given id.
     Node(NodeId),
     /// All nodes. The first node is recorded as the target.
     Nodes,
@@ -98,8 +98,8 @@ pub enum Fault {
     Kill,
     /// Blocks the links to the other nodes, then sends SIGKILL. The last writes are then only on the target's disk.
     KillUnheard,
-    /// SIGKILL, plus a partition of the surviving nodes. Only one of them, the hub, can reach all the others. The hub
-    /// lacks the last writes.
+    /// Kills the target with SIGKILL and partitions the surviving nodes. Only one survivor, the hub, can reach all the
+    /// others. The hub lacks the most recent writes.
     KillLeavingHub,
     /// The target and one router are partitioned from all other members.
     Minority,
@@ -167,8 +167,7 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    /// Whether the target can no longer serve requests after this fault. If so, any later acknowledgement comes from
-    /// another node.
+    /// Whether this fault takes its target out of service, so that another node must acknowledge any later write.
     #[must_use]
     pub fn replaces(self) -> bool {
         matches!(
@@ -336,7 +335,7 @@ impl FaultInjector<'_> {
         Ok((Member::Node(node), groups))
     }
 
-    /// Repeats an observation until it succeeds.
+    /// Polls the condition `so` until it holds. Fails if it does not hold after `within`.
     async fn until(
         &mut self,
         what: &str,

@@ -18,8 +18,8 @@ const START_EVERY: Duration = Duration::from_millis(250);
 /// Time between blocking the links and killing the node. During this time, an `async` primary can acknowledge writes
 /// that its backups do not receive.
 const LAST_WORDS: Duration = Duration::from_millis(80);
-/// How long the hub of `Fault::KillLeavingHub` is cut off. Every group commits writes during this time, but no lease
-/// expires.
+/// How long `Fault::KillLeavingHub` isolates the hub, the node that later is the only one to reach all other survivors.
+/// Every group commits writes during this time, but no lease expires.
 const HUB_LAGS: Duration = Duration::from_millis(300);
 
 impl FaultInjector<'_> {
@@ -39,8 +39,8 @@ impl FaultInjector<'_> {
         self.see_partition(&injected.links).await
     }
 
-    /// Injects `Fault::KillLeavingHub`. Reconnects the hub only after the primary is killed, so that the hub cannot
-    /// catch up with the primary.
+    /// Injects `Fault::KillLeavingHub`: kills the primary and leaves only one node, the hub, connected to all other
+    /// survivors. The hub is isolated until the primary is dead, so that it lacks the most recent writes.
     pub(super) async fn kill_leaving_hub(&mut self, member: Member, injected: &mut InjectedFault) -> Result<()> {
         let mut nodes = self.backend.members();
         nodes.retain(|other| matches!(other, Member::Node(_)));

@@ -33,7 +33,7 @@ const SHOWN: usize = 3;
 /// The result of one check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Check {
-    /// The property and the keyspace.
+    /// The name of the checked property and the keyspace it was checked in.
     pub name: String,
     /// Number of items checked, such as operations, keys or transactions.
     pub judged: usize,

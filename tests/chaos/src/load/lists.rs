@@ -1,9 +1,9 @@
 //! Clients that run transactions on lists. Each transaction reads some lists and appends to others, in two keyspaces
 //! and many groups. A checker decides whether the results have a serial order ([`fulcrum_checker::serializability`]).
 //!
-//! Attempts that the client retried are known to be aborted. The history contains them as separate transactions, as the
-//! checker requires. The clients regularly switch to new lists to keep reads small, because every read returns a whole
-//! list.
+//! If the client retried an attempt, that attempt is known to have aborted. The history records each attempt as a
+//! separate transaction, as the checker requires. The clients regularly switch to new lists to keep reads small,
+//! because every read returns a whole list.
 
 use super::bank::{DEADLINE, became};
 use super::{Failures, LoadContext, now};
@@ -27,7 +27,7 @@ const EVERY: Duration = Duration::from_millis(60);
 /// Number of lists per transaction in the final read.
 const READ_AT_ONCE: usize = 20;
 
-/// A keyspace with lists.
+/// A keyspace that stores lists of the list-append workload.
 #[derive(Clone, Debug)]
 pub struct ListKeyspace {
     /// Name of the keyspace.

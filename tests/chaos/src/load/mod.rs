@@ -1,4 +1,4 @@
-//! The load: clients that send requests continuously and record the responses.
+//! The workload of a chaos run: clients that send requests continuously and record the responses.
 //!
 //! There are four kinds of clients:
 //!
@@ -212,7 +212,7 @@ impl RecordingClient {
         self.records
     }
 
-    /// Reads a key. Returns `None` if the read failed, otherwise the value of the key, if any.
+    /// Reads a key. Returns `None` if the read failed, and `Some(None)` if the key has no value.
     pub(crate) async fn read(&mut self, place: &PlacedKey, level: Level) -> Option<Option<Versioned>> {
         let began = now();
         let ticket = self.log.begin(began, place.key.clone(), Call::Get(level));
@@ -234,7 +234,8 @@ impl RecordingClient {
         answer.ok().map(|got| got.value)
     }
 
-    /// Writes a key. Returns `None` if the write failed, otherwise the current version of the key, if any.
+    /// Writes a key. Returns `None` if the write failed. Otherwise returns the key's current version, or `Some(None)`
+    /// if the key has no value.
     pub(crate) async fn write(&mut self, place: &PlacedKey, write: WriteKind) -> Option<Option<Version>> {
         self.turn += 1;
         let value = Bytes::from(format!("{} {} of seed {}", self.name, self.turn, self.context.seed));
@@ -324,7 +325,8 @@ fn written_down(written: &WriteResult) -> Outcome {
         (false, None) => Outcome::Mismatch {
             seen: Some(Seen::Absent),
         },
-        // The response contains the version but not the value.
+        // The failed compare-and-set returns the key's current version but not its value, so no observed value is
+        // recorded.
         (false, Some(_)) => Outcome::Mismatch { seen: None },
     }
 }

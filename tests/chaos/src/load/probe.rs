@@ -1,4 +1,5 @@
-//! Probes: each writes one key of one group in a tight loop. They show when a group accepts writes again.
+//! Probe clients. Each probe writes one key of one group in a tight loop, to measure when the group accepts writes
+//! again after a fault.
 
 use super::{ClientRecords, LoadContext, PlacedKey, RecordingClient, WriteKind};
 use fulcrum_client::Keyspace;

@@ -97,7 +97,7 @@ pub(super) fn one_way(rng: &mut Rng, _: &PlanParameters) -> Plan {
 }
 
 pub(super) fn partition_etcd(rng: &mut Rng, _: &PlanParameters) -> Plan {
-    // Longer than the node's lease in the metadata store, which is 10 s.
+    // The partition lasts 12 s, which is longer than the node's 10 s lease in the metadata store.
     once(
         rng,
         Fault::Partition(PartitionPeers::Etcd, Direction::Both),
@@ -122,8 +122,8 @@ pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
     once(rng, Fault::Kill, FaultTarget::Etcd, lasts, lasts + ms(5_000))
 }
 
-/// The killed nodes restart after etcd, because a node cannot start without etcd. A group of five replicas tolerates
-/// the loss of both nodes.
+/// Kills etcd, then kills two primaries while etcd is down. A group of five replicas tolerates the loss of both nodes.
+/// The nodes restart after etcd does, because a node cannot start without etcd.
 pub(super) fn etcd_down_failover(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(68_000));
     // The first kill comes after the leases of the nodes in etcd have expired, which takes 10 s.
@@ -253,7 +253,8 @@ pub(super) fn machine_drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
 
 pub(super) fn rollout(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::RollOut, FaultTarget::Nodes, ms(1_000), ms(14_000));
-    // The run executes faults one after another. This fault therefore starts only after all nodes were replaced.
+    // Also replace the routers. Faults are injected one after another, so this starts only after all nodes have been
+    // replaced.
     plan.events.push(Event {
         at: about(rng, ms(4_000)),
         target: FaultTarget::Router,

@@ -1,4 +1,4 @@
-//! The plan of a scenario's cluster.
+//! Builds the simulation plan for the cluster in which a conformance scenario runs.
 
 use super::stage::{KEYSPACE, KEYSPACE_NAME};
 use crate::sim::metadata::MetadataQuality;
@@ -26,7 +26,8 @@ pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
         .map(|nodes| nodes.iter().copied().map(NodeId).collect())
         .collect();
     let nodes: BTreeSet<NodeId> = placed.iter().flatten().copied().collect();
-    // A group has an even number of replicas only temporarily, while one of them is being replaced.
+    // Round the replication factor down to an odd number. A group has an even number of replicas only while one of them
+    // is being replaced.
     let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
     let factor = (largest - 1) / 2 * 2 + 1;
     let keyspace = KeyspaceOptions {

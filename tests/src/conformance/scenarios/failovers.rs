@@ -49,7 +49,8 @@ fn certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String>
     ))
 }
 
-/// One client reads a value, and after the failover another client reads the previous value.
+/// One client reads a newly written value. After a failover, another client reads the older value that it had
+/// overwritten.
 pub(super) fn old_value(stage: &mut Stage) -> Outcome {
     let bounded = Level::Bounded(Duration::from_secs(1));
     let old = stage.primary()?;
@@ -94,7 +95,7 @@ pub(super) fn store_outage(stage: &mut Stage) -> Outcome {
     stage.recover(response, "no failover until the metadata store is back")
 }
 
-/// Two replicas crash at once. A group has four replicas while one of them is being replaced.
+/// Two of a group's four replicas crash at once. Groups have four replicas while one replica is being replaced.
 pub(super) fn two_of_four(stage: &mut Stage) -> Outcome {
     let (old, backup) = (stage.primary()?, stage.last_backup()?);
     let left = stage.others(old)[0];

@@ -41,7 +41,7 @@ pub struct Scenario {
 
 /// One run of a scenario.
 pub struct Played {
-    /// The topology, the requests, their responses and the faults.
+    /// The printed transcript of the run: topology, requests, responses and faults.
     pub lines: Vec<String>,
     /// The result.
     pub outcome: Outcome,

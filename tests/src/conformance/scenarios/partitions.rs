@@ -51,7 +51,8 @@ pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
     let (old, hub) = (stage.primary()?, stage.last_backup()?);
     stage.cut(old, hub);
     stage.say(format!("the link between {old} and {hub} fails"));
-    // In `sync`, this write still waits for the hub when the primary crashes.
+    // Ignore the result. In `sync` mode, the write is still waiting for the disconnected `hub` node to acknowledge it
+    // when the primary crashes.
     let _ = stage.try_write_to(0, old, "2", 300 * MS);
     let leaves: Vec<_> = stage.others(old).into_iter().filter(|node| *node != hub).collect();
     for (number, leaf) in leaves.iter().enumerate() {

@@ -7,12 +7,13 @@ use crate::sim::time::{MS, SEC, Time};
 use fulcrum_types::Level;
 use std::time::Duration;
 
-/// How long the scenario writes after a backup has stopped.
+/// How long the scenario keeps writing after it has paused a backup.
 const WRITES_FOR: Time = 3 * SEC;
 /// A write that takes longer than this counts as delayed. The limit is half the time after which a silent backup is
 /// removed from the in-sync set.
 const DELAYED_ABOVE: Time = 500 * MS;
-/// Deviation of the slow clock. The drift bound allows 10,000 ppm between two clocks.
+/// Rate error of the slow clock, in ppm: it runs at a tenth of normal speed. The drift bound allows only 10,000 ppm
+/// between two clocks.
 const SLOW_PPM: i64 = -900_000;
 
 /// A backup is paused, as by SIGSTOP, while a client writes.
@@ -44,7 +45,8 @@ pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {
 pub(super) fn slow_clock(stage: &mut Stage) -> Outcome {
     let old = stage.primary()?;
     stage.isolate(old);
-    // Two primaries will hold a lease at once. The simulation must not report that as a violation.
+    // This scenario deliberately makes two primaries hold a lease at once. Switch to the profile in which the
+    // simulation does not report that as a violation.
     stage.world.plan.profile = Profile::BeyondBound;
     if let Some(host) = stage.world.hosts.get_mut(&old) {
         host.clock.set_rate(stage.world.now, SLOW_PPM);

@@ -6,8 +6,8 @@
 //! the cut are consistent. If all writes belong to transactions, the cut also counts as a snapshot read of all lists.
 //! That read must fit into the serial order of all transactions.
 //!
-//! Some runs also start a concurrent "rival" cut, which acts like a cut that its creator abandoned. The steps of both
-//! cuts reach the groups in any order.
+//! Some runs also start a second, concurrent cut (a "rival"), which simulates a cut that another backup process
+//! abandoned. The steps of both cuts reach the groups in any order.
 
 use super::TransactionSimEvent;
 use super::group_calls::Owner;
@@ -33,11 +33,11 @@ const STEP_WITHIN: Time = 1_200 * MS;
 const TRIES: u32 = 5;
 /// Maximum size of a page. It is small, because the simulation has few keys but needs several pages.
 const PAGE_BYTES: u32 = 12;
-/// One in this many runs with backups has rival cuts.
+/// One in this many runs with backups also starts rival cuts, which compete with the backup's own cut.
 const RIVALS: u64 = 4;
 /// In one of this many runs, cuts omit some groups, as if those groups had no primary.
 const PARTIAL: u64 = 5;
-/// First id of rival cuts.
+/// First id of rival cuts, which compete with the backup's own cut.
 const RIVAL: u64 = 1_000_000;
 /// Attempt number for steps whose response is ignored. Real attempts start at 1.
 const UNAWAITED: u64 = 0;
@@ -52,7 +52,7 @@ pub struct Backups {
     last_cut: u64,
     has_rivals: bool,
     is_partial: bool,
-    /// A rival cut that must still be ended.
+    /// The id of the last rival (competing) cut, if its `End` step has not been sent yet.
     rival: Option<CutId>,
     in_flight: Option<InProgressBackup>,
     /// The cuts that were read completely.
@@ -76,7 +76,7 @@ struct CutReadState {
     left: BTreeMap<Participant, Bytes>,
     asked: (Participant, CutOperation),
     tries: u32,
-    /// The current page and its group, while the intents of the page are looked up.
+    /// The page just read and its group. The page is kept here while the decisions for its intents are looked up.
     page: Option<(Participant, CutPage)>,
     look_ups: Asks,
     verdicts: Verdicts,
@@ -150,8 +150,8 @@ impl World {
         self.send_cut_requests(asks);
     }
 
-    /// Ends the last rival cut, and starts another one in half of the cases. The network determines which cut reaches a
-    /// group first.
+    /// Ends the previous rival cut, which competed with the backup's own cut, and starts a new one in half of the
+    /// cases. Network delays determine which of the two cuts reaches a group first.
     fn rival_of(&mut self, id: CutId, pause: Duration, groups: &[Participant]) {
         let backups = &mut self.transactions.backups;
         let mut steps: Vec<CutStep> = backups.rival.take().map(|id| CutStep::End { id }).into_iter().collect();
@@ -391,7 +391,8 @@ pub(super) fn as_reads(world: &World) -> Result<(TransactionLog, BankLog), Strin
             .iter()
             .map(|item| balance(&cut.observed(item)))
             .collect();
-        // The opening balances are also written by a transaction, so the accounts may not exist yet.
+        // Skip cuts that omit an account's group or have no balances yet. A transaction creates the accounts, so an
+        // early cut may not contain them.
         let is_whole = workload.accounts.iter().all(|item| cut.covers(item));
         if is_whole && balances.iter().any(Option::is_some) {
             bank.statement(cut.began, cut.made, balances);

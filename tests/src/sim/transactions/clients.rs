@@ -53,8 +53,8 @@ pub(super) struct ActiveTransaction {
     write: Option<Operation>,
     /// Whether an earlier commit may have taken effect.
     ambiguous: bool,
-    /// Whether an earlier attempt of a read-only commit got no response. Such a commit changes no state, so a later
-    /// response may differ from the recorded outcome.
+    /// Whether an earlier attempt of a read-only commit got no response. Such a commit changes no state, so a retry may
+    /// get a different outcome than that attempt had.
     unanswered: bool,
     sends: u32,
     pub(super) seen: Vec<Observed>,
@@ -84,9 +84,9 @@ pub struct Client {
     awaited: Option<u64>,
     pub(super) open: Option<ActiveTransaction>,
     again: Option<(Job, Priority)>,
-    /// Whether the accounts already existed when the client tried to open them.
+    /// Whether the bank accounts already existed when the client tried to create them.
     found_open: bool,
-    /// The commit of its last transaction.
+    /// The commit request of the client's last transaction.
     pub(super) last_commit: Option<Box<CommitRequest>>,
     pub(super) twin: Option<ReusedId>,
 }
@@ -152,7 +152,7 @@ impl Client {
         self.rng.below(coordinators as u64) as usize
     }
 
-    /// Starts a random job of the planned mix. Bank clients first open the accounts.
+    /// Starts a random job from the configured workload mix. Bank clients first create the accounts.
     pub fn begin(&mut self, now: Time, workload: &Workload) -> ClientAction {
         let (job, priority) = match self.again.take() {
             Some((job, priority)) => (job, Some(priority)),
@@ -366,8 +366,8 @@ impl Client {
         }
         open.ambiguous = true;
         let plain = open.write.is_some();
-        // A client that can still learn the outcome retries for longer. Fewer unknown outcomes let the checker decide
-        // more histories.
+        // Retry for up to 4 s past the deadline if the client can still learn the outcome. Fewer unknown outcomes let
+        // the checker reach a verdict on more histories.
         if plain || open.reused && open.sends > 3 || now > open.until + 4 * SEC || self.rng.percent(4) {
             return self.end(now, TransactionOutcome::Unknown);
         }
@@ -602,8 +602,8 @@ impl Client {
         self.commit(now, &absent, values, true)
     }
 
-    /// Commits on the condition that all keys are unchanged. By default, read checks verify this. With `tested`,
-    /// conditions replace the read checks for written keys and for keys at odd indexes.
+    /// Commits on the condition that no key has changed since it was read. By default, read checks verify this. If
+    /// `tested` is true, explicit key conditions verify it instead for written keys and for keys at odd indexes.
     fn commit(&mut self, now: Time, seen: &[Observed], values: Vec<Option<Bytes>>, tested: bool) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;

@@ -35,8 +35,9 @@ impl Client {
         }
     }
 
-    /// Ends a transaction over lists after a failed condition, and logs the version that the condition found.
-    /// `condition` is the index in the group's part. Does nothing if the failed condition cannot be identified.
+    /// Ends a list-append transaction whose condition failed, and logs the version that the condition found.
+    /// `condition` is the index among the conditions sent to `group`. Does nothing if the failed condition cannot be
+    /// identified.
     pub(super) fn condition_failed(&mut self, now: Time, group: GroupId, condition: u32, found: Option<Version>) {
         let Some(open) = &mut self.open else { return };
         let Some(commit) = open.commit.as_ref().filter(|_| !open.reused) else {

@@ -39,8 +39,8 @@ pub struct Coordinator {
     rng: Rng,
     requests: BTreeMap<RequestId, (usize, u64)>,
     last_request: u64,
-    /// A crash that a script has scheduled: the name of the effect to crash before, and how many effects with that name
-    /// execute first.
+    /// A crash that a test script has scheduled, as an effect name and a count. The coordinator executes that many
+    /// effects with this name, then crashes before the next one.
     pub dies_before: Option<(&'static str, usize)>,
     /// What this incarnation has done for each of its transactions.
     pub(super) follows: BTreeMap<TransactionId, CommitProgress>,
@@ -134,8 +134,8 @@ impl World {
     /// Handles a client's call. A process that is off refuses the connection.
     pub(super) fn called(&mut self, number: usize, call: Call) {
         let (client, attempt) = (call.client, call.attempt);
-        // After the load stops, drop repeated commits, because they would arrive too late for the checks. Scripts
-        // always run without load, so their calls are exempt.
+        // After the load has stopped, drop background calls such as duplicate commits, because they would arrive too
+        // late for the final checks. Keep the calls of test scripts, which always run without load.
         if attempt > FIRST_ASIDE && !self.load && !self.transactions.is_story(client, attempt) {
             return;
         }
@@ -263,7 +263,7 @@ impl World {
         });
     }
 
-    /// Crashes a coordinator. It loses its state and restarts later.
+    /// Crashes a coordinator. The coordinator loses its state and restarts later.
     pub fn kill_coordinator(&mut self, number: usize, moment: &str) {
         self.note_rows_of_coordinator(number);
         let coordinator = &mut self.transactions.coordinators[number];

@@ -88,7 +88,7 @@ impl GroupCalls {
     }
 }
 
-/// An endpoint number that no client has.
+/// The client number under which the backup process uses the simulated network. No other client has this number.
 const BACKUP_CLIENT: u64 = 9_000;
 
 fn end_of(owner: Owner) -> Endpoint {
@@ -103,7 +103,8 @@ fn end_of(owner: Owner) -> Endpoint {
 fn kind_of(operation: &Operation) -> RequestKind {
     match operation {
         Operation::Read(read) => RequestKind::of_read(read.level, read.seen),
-        // Any replica that knows the decision can report it. Otherwise the replica redirects the call to the primary.
+        // Route a decision lookup like an eventual read, because any replica that knows the decision can report it. A
+        // replica that does not know it redirects to the primary.
         Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
         Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
         Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
@@ -157,8 +158,8 @@ impl World {
         number
     }
 
-    /// Returns a routing view with the primaries from the metadata store. The store is outdated if a voting group
-    /// failed over without it. The view randomly omits some primaries.
+    /// Builds a routing view from the primaries in the metadata store, randomly omitting some. The store's entry is
+    /// outdated if a voting group failed over without updating the store.
     fn picture(&mut self) -> RoutingView {
         let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
@@ -314,7 +315,7 @@ impl World {
             return;
         };
         let error = match (call.awaited, call.attempts.out_of_time()) {
-            // The call may still be executed.
+            // An attempt is still unanswered and may yet be executed, so report an unknown outcome.
             (true, RequestError::DeadlineExceeded) => RequestError::Unknown {
                 reason: "the deadline passed without a response".into(),
             },

@@ -126,13 +126,14 @@ pub(super) fn plain_read(item: &Item, job: &Job, timeout: Time) -> ClientAction 
     }
 }
 
-/// Converts a value to the result type of a transactional read.
+/// Converts a value to `Observed`, the result type of a transactional read.
 pub(super) fn observed(value: Option<fulcrum_types::Versioned>) -> Observed {
     let version = value.as_ref().map_or(Version::default(), |value| value.version);
     Observed { version, value }
 }
 
-/// Returns the condition that a key is unchanged. No client deletes keys here.
+/// Returns a condition that holds if the key is unchanged since `seen` was read. `Absent` suffices for a missing key,
+/// because simulated transaction clients never delete keys.
 pub(super) fn unchanged(seen: &Observed) -> Condition {
     match seen.value {
         Some(_) => Condition::VersionIs(seen.version),

@@ -39,7 +39,7 @@ pub fn finish(world: &mut World) {
     world.load = false;
     await_end(world, &mut doubts, due);
     last_reads(world, due);
-    // A request that a node accepted late may have started new work.
+    // Wait again, because a delayed request may have reached a node in the meantime and started new work.
     await_end(world, &mut doubts, due);
     if world.plan.fsync != Fsync::Always {
         // The checkers compare the disks, so wait until everything is synced.

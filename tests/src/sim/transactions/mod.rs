@@ -88,7 +88,7 @@ pub struct Transactions {
     /// The backups of the run.
     pub backups: Backups,
     pub(super) rng: Rng,
-    /// Background calls, for whose responses no client waits, by client and attempt.
+    /// Background calls, keyed by client and attempt. No client waits for their responses.
     aside: BTreeMap<(usize, u64), UnawaitedCall>,
     last_aside: u64,
     /// The response to the last call of a script.

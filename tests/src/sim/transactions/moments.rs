@@ -1,5 +1,5 @@
-//! Faults that a script schedules for single requests. A request arrives late, or the group's primary crashes at a
-//! certain step of its processing.
+//! Faults that a test script schedules for individual requests. Either the request is delayed, or the group's primary
+//! crashes at a given step while processing it.
 //!
 //! The crash steps cover the moments before and after every durable step of a participant or home group. The crashed
 //! machine loses all unsynced data and stays off until all faults end. Scripts can also record the groups' responses.
@@ -12,7 +12,7 @@ use crate::sim::world::{SimulationEvent, World};
 use fulcrum_shard_node::event::{Event, Output, RequestId};
 use fulcrum_types::{Answer, GroupId, GroupRequest, NodeId, Operation, TransactionAnswer};
 
-/// The processing step of a request. The primary crashes just before this step.
+/// The step of processing a request just before which the primary crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashStep {
     /// Crash before the request is written to the log. The machine has only received it.
@@ -45,7 +45,7 @@ pub struct PlannedFault {
     pub mishap: RequestFault,
 }
 
-/// A recorded response of a group to a waiting caller.
+/// A response that a group sent to a caller, recorded for a test script.
 #[derive(Clone, Debug)]
 pub struct ObservedResponse {
     /// The caller.

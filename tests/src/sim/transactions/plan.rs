@@ -1,4 +1,4 @@
-//! The plan of transactions, in addition to the plan of nodes and faults.
+//! The transaction settings of a simulation run. They extend the run's plan of nodes and faults.
 
 use crate::sim::plan::{Plan, PlanOptions, Profile, groups};
 use crate::sim::rng::Rng;
@@ -14,11 +14,11 @@ use std::time::Duration;
 pub struct TransactionPlan {
     /// Number of coordinators.
     pub coordinators: usize,
-    /// Number of clients. The first one always uses the lists.
+    /// Number of clients. The first client always runs the list-append workload.
     pub clients: usize,
-    /// Percentage of clients that use the bank.
+    /// Percentage of clients that run the bank workload.
     pub bankers: u32,
-    /// Options of every core.
+    /// Options of each coordinator's two-phase commit core.
     pub options: Options,
     /// Probability that a coordinator crashes before an effect, per million.
     pub crash_ppm: u32,
@@ -40,8 +40,8 @@ pub struct TransactionPlan {
     pub plain: u32,
     /// Whether backups run at the same time.
     pub backups: bool,
-    /// The possible ages of new transaction ids. Some are close to the maximum transaction age, so that attempts exceed
-    /// that age while in flight.
+    /// How far the issue time of a new transaction id is backdated, in milliseconds. One value is chosen at random.
+    /// Some are close to the maximum transaction age, so that attempts exceed that age while in flight.
     pub issued_before_ms: Vec<u64>,
 }
 
@@ -70,10 +70,12 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         .flat_map(|keyspace| groups(&plan.map, keyspace, keys))
         .collect();
     plan.load.processes = 0;
-    // No regression seed matches this condition, so those seeds still reproduce their bugs.
+    // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still reproduce
+    // their bugs.
     plan.coalesces_writes = seed % 7 == 6;
     plan.safety = rng.range(3, 6) * SEC;
-    // No regression seed matches this condition, so those seeds still reproduce their bugs.
+    // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still reproduce
+    // their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
     plan.transactions = Some(TransactionPlan {
         backups,
@@ -85,7 +87,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
 fn first_mode(seed: u64, choice: Option<Mode>) -> Mode {
     match (choice, seed % 9) {
         (Some(mode), _) if !mode.may_lose_writes() => mode,
-        // No regression seed matches these conditions, so those seeds still reproduce their bugs.
+        // Select by seed number. No regression seed in `seeds.txt` falls into these two cases, so those seeds still
+        // reproduce their bugs.
         (None, 3) => Mode::Raft,
         (None, 7) => Mode::Paxos,
         _ => Mode::Sync,

@@ -144,8 +144,8 @@ impl World {
         }
     }
 
-    /// Counts the crash points for a node that is about to crash. These are the steps that transactions have reached in
-    /// the groups that the node leads.
+    /// Counts the transaction crash points that this node's imminent crash covers. A crash point is the step that a
+    /// transaction has reached in a group that the node leads.
     pub(in crate::sim) fn note_rows_of_node(&mut self, node: NodeId) {
         if self.transactions.coordinators.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Executes the actions of clients, and checks the groups' records.
+//! Executes the actions of simulated transaction clients, and checks the transaction records that the groups store.
 
 use super::coordinators::CoordinatorResponse;
 use super::group_calls::Owner;
@@ -14,14 +14,15 @@ use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError, TransactionId};
 
-/// Lowest attempt number of background calls, for whose responses no client waits.
+/// Attempt numbers from this value up identify background calls. No client waits for the response to such a call.
 pub(super) const FIRST_ASIDE: u64 = 1 << 40;
 /// Maximum time from the response to a commit until a duplicate of the commit is sent.
 const REPEATED_WITHIN: Time = 6 * SEC;
 
 /// How long a script waits for a response.
 pub const STORY_WAITS: Time = 8 * SEC;
-/// Additional time for a response that is sent at the deadline.
+/// How long a test script keeps waiting after its deadline, so that a response sent right at the deadline still
+/// arrives.
 const STORY_LINGERS: Time = 100 * MS;
 
 /// A script's call in flight.
@@ -39,7 +40,7 @@ pub(super) enum UnawaitedCall {
     Repeat(TransactionId),
     /// A second transaction that reuses the id of another transaction.
     Twin(ReusedId),
-    /// A call of a script, which prints the response.
+    /// A call made by a test script. The script prints the response.
     Story,
 }
 

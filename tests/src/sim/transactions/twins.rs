@@ -53,7 +53,7 @@ impl Client {
         self.twin.take()
     }
 
-    /// Logs the outcome of the second transaction.
+    /// Logs the outcome of a transaction that reused the id of another transaction.
     pub fn twin_ends(&mut self, now: Time, twin: ReusedId, result: &Result<Reply, RequestError>) {
         match result {
             Ok(Reply::Committed { .. }) => self.log.end(twin.ticket, now, TransactionOutcome::Committed),
@@ -64,7 +64,8 @@ impl Client {
         }
     }
 
-    /// Returns the client's last commit if it is to be sent again.
+    /// Takes the client's last commit request. Returns it for resending in the configured percentage of cases,
+    /// otherwise `None`.
     pub fn repeats(&mut self) -> Option<Box<CommitRequest>> {
         let commit = self.last_commit.take()?;
         self.rng.percent(self.chosen.repeated).then_some(commit)

@@ -35,7 +35,7 @@ pub enum CoordinatorRequest {
         id: TransactionId,
         /// The keys by group.
         parts: Vec<PlannedRead>,
-        /// Whether all values must be from one moment.
+        /// Whether all values must come from one consistent snapshot.
         consistent: bool,
     },
     /// Commits a transaction.
@@ -49,7 +49,7 @@ pub enum CoordinatorRequest {
         /// If set, an undecided transaction is aborted with this cause.
         settle: Option<AbortCause>,
     },
-    /// The connection of this attempt was closed.
+    /// Notifies the coordinator that the client closed the connection of the attempt with this number.
     Leave(u64),
 }
 
@@ -64,7 +64,7 @@ pub struct Item {
     pub at: Participant,
 }
 
-/// All keys.
+/// All keys that transaction clients use: lists and bank accounts.
 #[derive(Clone, Debug, Default)]
 pub struct Workload {
     /// The lists, in all groups.
@@ -120,7 +120,7 @@ impl Workload {
     }
 }
 
-/// Returns the reads of these items by group. The second list maps the keys of each read to the items.
+/// Builds one read per group for these items. Also returns, for each read, the index in `items` of each of its keys.
 #[must_use]
 pub fn reads_of(items: &[Item], session: &SessionToken) -> (Vec<PlannedRead>, Vec<Vec<usize>>) {
     let mut groups: BTreeMap<Participant, Vec<usize>> = BTreeMap::new();
@@ -145,7 +145,7 @@ pub fn encode(list: &[Element]) -> Bytes {
 /// Decodes a list.
 ///
 /// # Errors
-/// No client has written such a value.
+/// The value is not a valid list, so no client can have written it.
 pub fn decode(seen: &Observed) -> Result<Vec<Element>, String> {
     let Some(value) = &seen.value else {
         return Ok(Vec::new());

@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tonic::Request;
 use tonic::transport::Channel;
 
-/// Generous, because the machine may be busy.
+/// The timeout is long because the test machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Enough groups for the keys of the tests to be in several of them.
 pub const GROUPS: u32 = 4;

@@ -92,7 +92,8 @@ async fn a_repair_that_dies_after_any_write_can_be_repeated() {
     let swapped = node.take_over("late", 5, &[1]).await;
     assert!(matches!(swapped, Ok(CasResult::Won(_))), "{swapped:?}");
     let before = node.group("late").await;
-    // Each interrupted attempt leaves the store's revision higher, so about 20 attempts complete the repair.
+    // Crash the repair after 0, 1, 2 and more writes. Each attempt raises the store's revision further, so the repair
+    // completes after about 20 attempts.
     for writes in 0..100 {
         let dying = GuardedMetadata::new(Faulty::new(&metadata, writes), &cluster());
         match dying.repair(false).await {
@@ -102,7 +103,7 @@ async fn a_repair_that_dies_after_any_write_can_be_repeated() {
             }
             Err(error) => assert!(matches!(error, MetadataError::Unavailable(_)), "{error}"),
         }
-        // The lease of the dead process expires.
+        // Simulate the expiry of the crashed repair's lease by deleting its key.
         let expired = Op::Delete { key: keys.repairing() };
         metadata.txn(Vec::new(), vec![expired]).await.unwrap();
         assert_eq!(node.group("late").await, before, "after {writes} writes");
@@ -127,7 +128,7 @@ async fn a_repair_detects_a_rollback_that_was_not_noticed_yet() {
     let router = open_router(store.clone()).await;
     let snapshot = snapshot(directory.path());
     router.register_node(NODE, info(1), TTL).await.unwrap();
-    // The router reads all keys and thus has a copy of them.
+    // Make the router list all keys, so that it has an in-memory copy of them.
     router.placement_view().await.unwrap();
 
     store.replace(open(snapshot.path()));
@@ -143,7 +144,7 @@ async fn a_repair_detects_a_rollback_that_was_not_noticed_yet() {
 async fn processes_that_trusted_the_restored_store_accept_later_failovers() {
     let (data_dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_directory, metadata) = restored(data_dir.path()).await;
-    // The revision increases, as after a restore with `--bump-revision`.
+    // Raise the store's revision with unrelated writes, as a restore with `--bump-revision` would.
     for _ in 0..100 {
         metadata.txn(Vec::new(), vec![Op::put("/other", "1")]).await.unwrap();
     }

@@ -33,7 +33,8 @@ impl Changes {
         self.in_flight.is_none() && now >= self.next_try
     }
 
-    /// Whether no attempt of this replica can change the configuration any more.
+    /// Whether every compare-and-swap of this replica has a known outcome, so that none can still change the
+    /// configuration.
     pub(in crate::ordered) fn is_settled(&self) -> bool {
         self.in_flight.is_none() && self.unsettled.is_empty()
     }
@@ -47,7 +48,8 @@ impl Changes {
         self.in_flight.iter().map(|a| &a.proposal).chain(&self.unsettled)
     }
 
-    /// Begins an attempt. Returns its id and the configuration to propose, which can be an earlier proposal.
+    /// Begins a compare-and-swap attempt. Returns its id and the configuration to propose. If `MAX_UNSETTLED` proposals
+    /// already have unknown outcomes, the oldest of them is returned instead of `proposal`.
     pub(in crate::ordered) fn begin(
         &mut self,
         now: Mono,

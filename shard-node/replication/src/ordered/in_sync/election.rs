@@ -58,7 +58,8 @@ impl OrderedReplica {
         })
     }
 
-    /// Campaigns if there is a reason to and nothing prevents it.
+    /// Starts or continues a campaign to become primary, if `campaign_reason` gives a reason and the replica may
+    /// campaign now.
     pub(in crate::ordered) fn campaign(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let settled = self.hard.epoch == self.hard.configuration.epoch || self.is_voting();
         if self.primary.is_some() || !settled || !self.may_campaign(now.mono) {
@@ -85,7 +86,8 @@ impl OrderedReplica {
         }
     }
 
-    /// When this replica may start a new group. Replicas with a suspect wall clock come last.
+    /// Returns the earliest time at which this replica may campaign to be the first primary of a new group. A replica
+    /// whose wall clock seems wrong (`suspect`) waits longer than all others.
     fn turn_in_new_group(&self, suspect: bool) -> Mono {
         let turn = self.backup.election_timeout_until + self.options.retry_after * (2 * self.rank());
         if suspect { turn + self.options.grace * 4 } else { turn }
@@ -133,8 +135,8 @@ impl OrderedReplica {
             return false;
         };
         let followers = probing.replies.iter().filter(|(_, reply)| reply.healthy);
-        // A restarted primary need not reach a minimum number of peers. It does not know yet which peers are reachable,
-        // and it keeps all members in the in-sync set.
+        // A restarted primary may campaign however few peers answered. It does not know yet which peers are reachable,
+        // and its proposal keeps all members in the in-sync set.
         let in_reach = restarted || 1 + followers.clone().count() >= self.enough_members();
         let all_answered = in_reach && rivals.iter().all(|n| probing.replies.contains_key(n));
         if !all_answered && now.mono.since(probing.since) < self.answer_timeout() {
@@ -159,7 +161,8 @@ impl OrderedReplica {
         !defers
     }
 
-    /// How long to wait for answers. A restarted replica waits longer, because all members may have restarted.
+    /// How long to wait for answers to a probe. A replica that has just restarted waits longer, because the other
+    /// members may be restarting too.
     fn answer_timeout(&self) -> Duration {
         match self.confirmed || self.backup.campaign.deferrals > 0 {
             true => self.options.retry_after,
@@ -180,7 +183,8 @@ impl OrderedReplica {
         ahead && !self.confirmed && !planted!(self, TrustOldCopy)
     }
 
-    /// Whether another member has a better clock or, in `async`, a longer log.
+    /// Whether another eligible member should campaign first. That is the case if this replica's wall clock seems wrong
+    /// or, in `async`, if that member's log is more advanced.
     fn other_is_better(&self, now: Now, probing: &Probing) -> bool {
         let own = advanced(self.log.last());
         let suspect = self.wall_is_suspect(now);
@@ -201,7 +205,7 @@ impl OrderedReplica {
         self.ask_again(now, effects);
     }
 
-    /// Asks the peers that have not answered, at most once per `retry_after`.
+    /// Sends the probe to the peers that have not answered it yet, at most once per `retry_after`.
     pub(in crate::ordered) fn ask_again(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let (extent, envelope) = (self.extent(), self.envelope(now));
         let peers: Vec<NodeId> = self.peers().collect();
@@ -217,8 +221,9 @@ impl OrderedReplica {
         }
     }
 
-    /// The other members that can campaign. For a restarted replica, this includes the configured primary, which may
-    /// have restarted as well. The replica needs their logs to detect whether its own disk is an older copy.
+    /// Returns the other members of the in-sync set that can campaign. The configured primary is included only if this
+    /// replica has restarted, because the primary may have restarted too. A restarted replica needs their log extents
+    /// to detect whether its own disk is an older copy.
     fn rivals(&self) -> Vec<NodeId> {
         let c = &self.hard.configuration;
         let others = c.in_sync.iter().map(|m| m.node).filter(|n| *n != self.me.node);

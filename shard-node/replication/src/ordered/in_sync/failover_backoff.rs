@@ -20,7 +20,8 @@ pub(in crate::ordered) struct FailoverBackoff {
     /// Number of failovers in close succession, including the last one.
     streak: u32,
     last: Mono,
-    /// An epoch and its primary, if that primary has restarted or its node has no lease at the metadata store.
+    /// A primary that is known to be gone, with its epoch. A primary is gone if it has restarted or if its node has no
+    /// lease at the metadata store.
     gone: Option<(Epoch, NodeId)>,
     next_ask: Mono,
 }
@@ -66,8 +67,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the configured primary no longer leads its epoch. A probe from that primary shows that it has
-    /// restarted.
+    /// Handles a probe from `from`. If the sender is the configured primary, the probe shows that it has restarted and
+    /// no longer leads its epoch, so it is recorded as gone.
     pub(in crate::ordered) fn note_deposed(&mut self, from: NodeId, header: Header) {
         if header.epoch == self.hard.configuration.epoch {
             self.on_lease_gone(from);

@@ -129,8 +129,8 @@ impl OrderedReplica {
                 .awaited
                 .is_none_or(|since| now.since(since) > self.options.lag_after);
             let outside = !c.in_sync.iter().any(|m| m.node == peer.node) && c.replicas.contains(&peer.node);
-            // A voter stays in the in-sync set while it catches up, so only its persisted index shows that it has
-            // recovered.
+            // Decide whether the peer has caught up. A voter stays in the in-sync set even while it lags, so check its
+            // persisted index instead of its membership.
             let is_recovered = if is_voting { peer.persisted >= commit } else { !outside };
             if is_recovered {
                 peer.transfers = 0;
@@ -190,16 +190,16 @@ impl OrderedReplica {
 
     pub(in crate::ordered) fn joins(&self, now: Mono, peer: &PeerProgress) -> bool {
         let Some(primary) = &self.primary else { return false };
-        // Commits wait for every backup only in `sync`. In the other modes, a learner under load never holds all
-        // committed entries. It may join once its lag is small and it holds this epoch's no-op and the entries that
-        // mode rule 4 protects.
+        // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
+        // so the learner must hold all committed entries. In the other modes, a learner under load never gets that far.
+        // There it needs only a small lag, this epoch's no-op and the entries that mode rule 4 protects.
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,
             Mode::Raft | Mode::Paxos => primary.noop,
         };
-        // The primary's log must still contain the entries that the learner lacks. If the learner is promoted without
-        // them, the loss certificate must list them.
+        // The primary's log must still contain the entries that the learner lacks. If the learner later becomes primary
+        // without these entries, the loss certificate must list them.
         let kept = peer.persisted >= self.log.compacted().index;
         let (last, current) = (self.log.last().index, self.hard.configuration.version);
         let near = peer.is_near(now, last, current, &self.options);

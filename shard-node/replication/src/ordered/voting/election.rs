@@ -21,7 +21,7 @@ use std::time::Duration;
 /// [`OrderedReplica::may_have_reverted`].
 const CAUTIOUS_GRACES: u32 = 4;
 
-/// A voter whose disk can be an older copy skips this many epochs. See [`OrderedReplica::skip_forgotten_epochs`].
+/// Number of epochs that a voter skips if its disk may be an older copy. See [`OrderedReplica::skip_forgotten_epochs`].
 const FORGOTTEN_EPOCHS: u64 = 100;
 
 /// An election in which this replica is a candidate.
@@ -99,7 +99,7 @@ impl OrderedReplica {
     /// Asks the other voters whether they would vote for this replica. Once a majority agrees, returns the newest epoch
     /// that the voters know.
     fn pre_vote(&mut self, now: Now, effects: &mut Vec<Effect>) -> Option<Epoch> {
-        // A voter with a suspect wall clock lets the others campaign first.
+        // A voter whose wall clock seems wrong waits one extra `grace`, so that other voters campaign first.
         let suspect = self.wall_is_suspect(now);
         let delay = if suspect { self.options.grace } else { Duration::ZERO };
         let turn = self.backup.election_timeout_until + self.election_time() * self.rank_of_voter() + delay;
@@ -256,8 +256,8 @@ impl OrderedReplica {
             self.backup.campaign.triggered_by_peer = true;
         }
         if !self.confirmed && now.mono >= self.backup.campaign.next_search {
-            // `search` normally tries to start the group after a disk reversion. `ask_for_extents` below postpones
-            // `search`, so try to start the group here.
+            // Start the group here if too many disks have reverted. `search` normally does this, but the call to
+            // `ask_for_extents` below postpones the next `search`.
             self.start_after_reversion(now, effects);
             self.ask_for_extents(now, effects);
         }
@@ -314,11 +314,12 @@ impl OrderedReplica {
             && !self.may_have_reverted(now, last)
     }
 
-    /// Whether this replica may lack entries that it once acknowledged, and the candidate lacks them as well.
+    /// Whether this replica must not support the candidate yet, because both of them may lack entries that this replica
+    /// once acknowledged.
     ///
-    /// After a restart, the disk can be an older copy. This replica must then not help a candidate with a short log to
-    /// win. It compares the candidate's log with those of all other voters. If those voters do not answer or cannot
-    /// lead, this replica stops waiting after four `grace` periods.
+    /// After a restart, this replica's disk can be an older copy, so its own log cannot show whether the candidate is
+    /// up to date. The replica therefore compares the candidate's log with those of all other voters. If those voters
+    /// do not answer or cannot lead, this replica stops waiting after four `grace` periods.
     fn may_have_reverted(&self, now: Now, candidate: LogPosition) -> bool {
         now.mono.since(self.started.mono) < self.options.grace * CAUTIOUS_GRACES && self.is_in_doubt(candidate)
     }
@@ -335,8 +336,8 @@ impl OrderedReplica {
         })
     }
 
-    /// Skips `FORGOTTEN_EPOCHS` epochs before this replica takes part in an election. The replica does so only if its
-    /// disk may be an older copy and it has not learned the newest epoch from the metadata store.
+    /// Skips `FORGOTTEN_EPOCHS` epochs before this replica takes part in an election. It skips them only if its disk
+    /// may be an older copy and it has not read the newest epoch from the metadata store.
     ///
     /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election reused one of
     /// these epochs, two different entries could have the same position, and no replica would notice.

@@ -8,10 +8,10 @@
 //! election. The voter therefore supports such a candidate only after the group has had no primary for three `grace`
 //! periods.
 //!
-//! Choosing the log with the highest `(epoch, index)` is safe, although fetched entries keep their original epoch. A
-//! majority holds a committed entry of epoch *e*, so one of the winner's voters holds it. If the chosen log also ends
-//! in *e*, it and that voter's log are prefixes of the same primary's log, so the chosen log contains the entry. If the
-//! chosen log ends in a later epoch, the primary of that epoch held the entry before its own no-op.
+//! Choosing the log with the highest `(epoch, index)` is safe, although fetched entries keep their original epoch. Take
+//! a committed entry of epoch *e*. A majority holds it, so one of the winner's voters holds it. If the chosen log also
+//! ends in epoch *e*, both logs are prefixes of the same primary's log, so the chosen log contains the entry. If the
+//! chosen log ends in a later epoch, the primary of that epoch already held the entry when it appended its no-op.
 
 use crate::contract::{Effect, Header};
 use crate::ordered::backup::makes_sense;
@@ -21,8 +21,8 @@ use crate::ordered::core::OrderedReplica;
 use crate::ordered::snapshot::{FROM_VOTER, Outgoing};
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, Mode, Mono, NodeId, Now};
 
-/// A voter waits this many `grace` periods after its last promise has ended before it votes for a candidate that needs
-/// a snapshot.
+/// Number of `grace` periods that a voter waits before it votes for a candidate that needs a snapshot. The wait starts
+/// when the voter's last promise to a primary ends.
 const GRACES_BEFORE_SNAPSHOT: u32 = 2;
 
 impl OrderedReplica {
@@ -59,7 +59,7 @@ impl OrderedReplica {
         }
     }
 
-    /// Releases the snapshot for the winner of an election, because the election is over.
+    /// Releases the snapshot that this voter was sending to the election winner, because the election is over.
     pub(in crate::ordered) fn stop_supplying(&mut self, effects: &mut Vec<Effect>) {
         if let Some((winner, outgoing)) = self.backup.supplied.take() {
             effects.push(outgoing.done(winner));
@@ -76,9 +76,9 @@ impl OrderedReplica {
             .votes
             .iter()
             .filter(|(_, last)| advanced(*last) > advanced(own));
-        // Prefer a voter whose snapshot transfer is in progress, because that voter resends lost chunks only on
-        // request. The preference must end with the transfer, or the entries of two voters could replace each other
-        // forever.
+        // Prefer the voter that is already sending a snapshot to this replica, because it resends lost chunks only on
+        // request. Drop this preference when the transfer ends. Otherwise the entries of two voters could overwrite
+        // each other forever.
         let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
         let sending = incomplete.map(|incoming| incoming.source.0);
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {

@@ -1,4 +1,5 @@
-//! Changes of the voters. The primary makes them without a compare-and-swap and without a log entry of their own.
+//! Changes the set of voters. The primary makes each change without a compare-and-swap, and does not store the change
+//! in the log.
 //!
 //! This follows MongoDB's logless reconfiguration (Schultz, Dardik, Tripakis: *Design and Analysis of a Logless Dynamic
 //! Reconfiguration Protocol*, OPODIS 2021). Each change adds or removes one voter. The new configuration has a higher
@@ -62,8 +63,8 @@ impl OrderedReplica {
         (&source.replicas, source.store_version())
     }
 
-    /// The voters after the next change. Adds a replica that has caught up, or else removes a voter that is not wanted or
-    /// has lost its data. None if no change is needed or possible.
+    /// Returns the set of voters after the next change, or `None` if no change is needed or possible. The change adds a
+    /// replica that has caught up. If there is none, it removes a voter that is not in `replicas` or has lost its data.
     fn next_voters(&self, now: Mono, replicas: &[NodeId]) -> Option<Vec<Member>> {
         let voters = &self.hard.configuration.in_sync;
         let peers = || self.primary.iter().flat_map(|p| p.peers.values());

@@ -1,4 +1,4 @@
-//! Compares the changes that watches receive with the state itself.
+//! Checks that the changes that watches receive match the state of the state machine.
 
 use super::*;
 use crate::kv::state_machine::changes_of;

@@ -142,13 +142,13 @@ impl Bench {
         self.command(time, Command::Transact { at: here(), request })
     }
 
-    /// Requests a decision on this transaction.
+    /// Applies a `Decide` command, which aborts the transaction with `cause` unless it is already decided.
     fn decide(&mut self, time: u64, id: TransactionId, cause: AbortCause) -> ApplyOutcome {
         self.decide_of(time, id, Some(fingerprint(id)), cause)
     }
 
-    /// Requests a decision on the transaction with this id and fingerprint. `None` means that the caller knows only the
-    /// id.
+    /// Applies a `Decide` command for this id and fingerprint. A fingerprint of `None` means that the caller knows only
+    /// the id.
     fn decide_of(
         &mut self,
         time: u64,
@@ -181,7 +181,7 @@ impl Bench {
         seen.version.0
     }
 
-    /// Reopens the state, which rebuilds everything in memory.
+    /// Reopens the state machine, which rebuilds its in-memory state from the store.
     fn reopen(&mut self) {
         let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
         self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 0).unwrap();

@@ -23,8 +23,8 @@ impl StateMachine {
         let known = self.transaction(store, id)?;
         if let Some((home, held)) = known.as_ref().and_then(home_elsewhere) {
             return Ok(match asked.fingerprint {
-                // The id belongs to another transaction here, so the requested transaction can never be prepared in
-                // this group.
+                // In this group, the id belongs to a transaction with a different fingerprint. The requested
+                // transaction can therefore never be prepared here.
                 Some(of) if of != held => recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.group })),
                 _ => ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id, home }),
             });

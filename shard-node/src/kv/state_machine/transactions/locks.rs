@@ -7,9 +7,9 @@ use std::collections::{BTreeSet, HashMap};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// For writing. Only one transaction can hold the lock.
+    /// A write lock. Only one transaction can hold it.
     Exclusive,
-    /// For reading. The value must not change.
+    /// A read lock. Several transactions can hold it, and it prevents changes to the value.
     Shared,
 }
 

@@ -9,8 +9,9 @@
 //! all commands and states. A prepare takes all locks of its part or none ([`locks`]), and stores its writes as
 //! [`intents`]. When the commit is known, the intents become values. Their version is the index of the prepare.
 //!
-//! A command that needs a locked key is *blocked*, or rejected if the holder of the lock is older. "Blocked" is never
-//! recorded. Old records are removed by the same age test that rejects late commands for them ([`sweep`]).
+//! A command that needs a locked key is *blocked*, or rejected if the holder of the lock is older. The state machine
+//! records nothing for a blocked command. One age check decides both when a transaction's record is removed and when
+//! its late commands are rejected ([`sweep`]).
 //!
 //! Records and intents are stored under their own `StateKind`s, so snapshots and checksums include them. Only the data
 //! that every command needs is in memory ([`table`]): prepared transactions, locks, and commits that are not resolved
@@ -151,8 +152,8 @@ impl StateMachine {
 
     /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.
     ///
-    /// The time of the last applied entry is enough to detect old transactions, but it does not advance in a group
-    /// without writes. To detect begin times in the future, pass the current time.
+    /// For `now`, the time of the last applied entry is enough to detect old transactions. To detect begin times in the
+    /// future, pass the current time, because the applied time does not advance in a group without writes.
     #[must_use]
     pub fn out_of_time(&self, begun_at_ms: u64, now: ReplicatedTime) -> Option<super::ApplyRejection> {
         let id = TransactionId {
@@ -185,7 +186,7 @@ impl StateMachine {
             .map(|(id, committed)| (*id, committed))
     }
 
-    /// Returns the commit of this transaction if some participant may not have resolved it yet.
+    /// Returns the commit record of this transaction, but only while some participant may not have resolved it yet.
     #[must_use]
     pub fn unresolved_one(&self, id: TransactionId) -> Option<&Committed> {
         self.transactions.unresolved.get(&id)

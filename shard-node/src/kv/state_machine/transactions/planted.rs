@@ -50,7 +50,7 @@ impl StateMachine {
         }
     }
 
-    /// Writes the values of a commit again.
+    /// Planted bug: writes the values of a committed transaction a second time.
     pub(super) fn apply_again(
         &mut self,
         store: &mut Store,

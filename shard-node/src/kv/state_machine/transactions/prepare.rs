@@ -215,8 +215,8 @@ impl StateMachine {
         });
         let encoded = record.encode();
         self.put_transaction(store, request.id, encoded.clone());
-        // Decode the record again, so that the lock keys point into its buffer. The command's keys may be slices of a
-        // large message.
+        // Decode the record that was just encoded, so that the lock keys point into its small buffer. The command's
+        // keys may be slices of a large message, which the locks would keep in memory.
         if let TransactionRecord::Prepared(prepared) =
             TransactionRecord::decode(encoded).map_err(|e| crate::kv::state_machine::damaged("transaction", e))?
         {
@@ -315,8 +315,8 @@ fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareReques
         return ApplyOutcome::Rejected(ApplyRejection::TransactionIdReused(id));
     }
     match known {
-        // Coordinators with different cluster maps can split a transaction differently and choose different home
-        // groups.
+        // The request names this group as the home group, but the record names another. This can happen when
+        // coordinators with different cluster maps split the transaction differently.
         TransactionRecord::Prepared(Prepared { home, .. }) | TransactionRecord::Resolved { home, .. }
             if request.decides() =>
         {

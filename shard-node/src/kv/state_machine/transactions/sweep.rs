@@ -12,7 +12,7 @@ use fulcrum_common::record::Decoder;
 use fulcrum_types::{ReplicatedTime, TransactionId};
 
 impl StateMachine {
-    /// Schedules a record to be checked at `at_ms`.
+    /// Schedules the transaction's record to be checked for removal at `at_ms`.
     pub(super) fn schedule_transaction(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
         store.put(Space::State, self.due_key(at_ms, id), Bytes::new());
         let next = &mut self.transactions.next_due_ms;

@@ -47,7 +47,7 @@ pub(in crate::kv::state_machine) struct Table {
     /// Fully resolved commits by time of the decision. The first is the next to be removed.
     pub(super) decided: BTreeSet<(u64, TransactionId)>,
     pub(in crate::kv::state_machine) locks: Locks,
-    /// No record is due before this time.
+    /// No transaction record is due for removal before this replicated time.
     pub(super) next_due_ms: u64,
     pub(super) events: Vec<TransactionEvent>,
     /// The values that each commit wrote, kept for a planted bug that writes them again.

@@ -40,7 +40,8 @@ impl World {
         self.ask(primary, write).unwrap();
     }
 
-    /// The values of a cut at one replica, or an error if it has not pinned the state.
+    /// Reads the rows of a cut from one replica's pinned snapshot. Returns an error if the replica has no such
+    /// snapshot.
     fn pinned(&mut self, node: NodeId, id: u64, point: CutPoint) -> Result<Vec<(Bytes, Bytes)>, RequestError> {
         let read = CutOperation::Read {
             id: CutId(id),
@@ -120,7 +121,8 @@ fn a_pinned_snapshot_survives_a_failover_and_a_restart() {
     let second = world.primary();
     assert_ne!(first, second);
     assert_eq!(world.pinned(second, 7, point), rows(&[("a", "1")]));
-    // The state was not on disk yet. After the restart, the replica applies the pause again and pins the same state.
+    // The crashed replica had not written its applied state to disk. After the restart, it replays the `Pause` entry
+    // and pins the same snapshot.
     world.put("a", "2");
     world.start(first);
     world.pass(2_000);

@@ -98,7 +98,7 @@ fn many_expired_values_are_removed_by_few_entries() {
     let ops = keys.iter().map(|key| put_for(key, 500)).collect();
     world.ask(primary, write(ops)).unwrap();
     let before = world.last_of(primary);
-    // Each entry removes 64 values.
+    // Each log entry removes 64 expired values, so the primary must append several entries.
     world.pass(500 + 300);
     let entries = world.last_of(primary).0 - before.0;
     assert_eq!(entries, 5);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::storage::testing::Random;
 
-/// A watch that continues at any replica that accepts its polls.
+/// A test client for a watch. It keeps its cursor and can send each poll to any replica.
 struct Watch {
     cursor: Cursor,
     reported: Vec<Change>,

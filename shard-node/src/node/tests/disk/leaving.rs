@@ -26,7 +26,8 @@ fn the_data_of_a_removed_group_is_deleted() {
     }
 }
 
-/// Runs an incarnation that holds data and accepts a configuration of version 5, which lists this node.
+/// Prepares `disk` with data from an earlier run of the node. That run stores a group configuration of version 5, which
+/// lists this node as a replica.
 fn listed_incarnation(disk: &MemoryDisk) {
     let mut bench = Bench::on(disk.clone(), options(Mode::Sync, Fsync::Always));
     let configuration = GroupConfiguration {
@@ -132,7 +133,8 @@ fn an_older_map_is_ignored() {
     assert_eq!(bench.node.status().replicas, 1);
 }
 
-/// Runs an incarnation that leads epoch 1 of an `async` group, so that the replica may have lost writes to report.
+/// Prepares `disk` with data from an earlier run in which the node led epoch 1 of an `async` group. The replica may
+/// therefore have lost writes to report.
 fn incarnation_that_led(disk: &MemoryDisk) -> HardState {
     let configuration = GroupConfiguration {
         version: ConfigVersion(5),
@@ -151,7 +153,7 @@ fn incarnation_that_led(disk: &MemoryDisk) -> HardState {
     incarnation(disk, Mode::Async, state)
 }
 
-/// Runs an incarnation that writes this hard state.
+/// Starts a node on `disk`, writes this hard state, and shuts the node down cleanly.
 fn incarnation(disk: &MemoryDisk, mode: Mode, state: HardState) -> HardState {
     let mut bench = Bench::on(disk.clone(), options(mode, Fsync::Always));
     let change = LogChange::HardState(state.clone());
@@ -276,6 +278,7 @@ fn a_voter_stays_until_its_group_has_removed_it() {
         bench.iterate(ms);
         bench.sync(ms);
     }
-    // The replica led an epoch, but a former voter need not stay to report lost writes.
+    // The replica is removed although it once led an epoch. Unlike a former `async` primary, a former voter need not
+    // stay to report lost writes.
     assert_eq!(bench.node.status().replicas, 0);
 }

@@ -33,7 +33,7 @@ pub(super) struct Bank {
     pub(super) replies: BTreeMap<u64, Result<Answered>>,
     pub(super) calls: BTreeMap<u64, CallId>,
     pub(super) requests: u64,
-    /// All requests so far. The network may deliver them again.
+    /// All requests sent so far, kept so that the test can deliver duplicates.
     pub(super) sent: Vec<(Participant, TransactionOperation)>,
     /// The accounts. Each group has half of them.
     pub(super) accounts: Vec<(Bytes, Participant)>,

@@ -115,8 +115,8 @@ impl Story {
         }
     }
 
-    /// Waits until the groups have resolved all transactions without coordinators. Then compares the balances with the
-    /// decisions.
+    /// Stops all coordinators and waits until the groups have resolved the remaining transactions themselves. Then
+    /// checks that the balances match the transactions' decisions.
     fn end(mut self) -> (usize, usize) {
         self.open.clear();
         self.bank.pass(5_000);
@@ -218,7 +218,7 @@ fn balances_stay_correct_when_coordinators_and_the_node_crash() {
     );
 }
 
-/// Each planted bug must fail a run within 300 seeds.
+/// For each planted bug, at least one of 300 seeded runs must fail.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn the_balance_check_finds_planted_bugs() {

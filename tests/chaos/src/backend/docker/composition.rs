@@ -66,7 +66,8 @@ pub(super) fn document(setup: &Setup, project: &str, folder: &Path, failpoints: 
             if setup.small_disks && matches!(member, Member::Node(_)) {
                 disk["driver"] = json!("local");
                 disk["driver_opts"] = json!({"type": "tmpfs", "device": "tmpfs", "o": SMALL_DISK});
-                // An in-memory volume exists only while a container mounts it.
+                // An in-memory volume exists only while a container mounts it. The machine container mounts the volume
+                // too, so the data survives when the process is killed.
                 machine["volumes"] = json!(mounts);
             }
             volumes.insert(member.to_string(), disk);

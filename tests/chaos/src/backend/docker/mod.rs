@@ -112,7 +112,8 @@ impl Docker {
         let etcd = "build it with `cargo xtask compose images`, or select another one with --etcd-image";
         engine.has_image(&setup.etcd_image, etcd).await?;
         let failpoints = folder.failpoints_folder();
-        // The containers run as another user.
+        // Make the directory writable for all users, because the containers run as a different user than the chaos
+        // tool.
         std::fs::set_permissions(&failpoints, std::fs::Permissions::from_mode(0o777))
             .with_context(|| format!("cannot make {} writable for nodes", failpoints.display()))?;
         let mut made = Self {

@@ -1,4 +1,4 @@
-//! The volumes of nodes. They are accessed as directories of their host machine.
+//! Accesses the persistent volume of a shard-node as a directory on the machine that hosts the volume.
 
 use super::command::{Release, inside};
 use anyhow::{Context, Result, bail};

@@ -60,7 +60,8 @@ use tokio::process::Command;
 /// crashes.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Name of the failpoints file in a node's volume. The release's settings must contain `FAILPOINTS_PATH`.
+/// Name of the failpoints file in a node's volume. The Helm release must be configured with the file's full path,
+/// `FAILPOINTS_PATH`.
 const FAILPOINTS: &str = "failpoints";
 const FAILPOINTS_PATH: &str = "/var/lib/fulcrum/failpoints";
 
@@ -101,7 +102,7 @@ pub struct Kubernetes {
     release: Release,
     /// The machines and their addresses.
     machines: BTreeMap<String, String>,
-    /// Normal number of pods of each member.
+    /// The number of pods that each member has when no fault is active.
     numbers: BTreeMap<Member, usize>,
     claims: BTreeMap<NodeId, String>,
     routers: Vec<String>,

@@ -70,13 +70,13 @@ struct Container {
 pub(super) struct Pod {
     pub(super) name: String,
     pub(super) uid: String,
-    /// The machine on which it runs. `None` if it is not scheduled yet.
+    /// The machine on which the pod runs. `None` if the pod is not scheduled yet.
     pub(super) machine: Option<String>,
     pub(super) address: Option<String>,
     /// Container id without the prefix of the runtime. `None` if the container has never started.
     pub(super) container: Option<String>,
     pub(super) ready: bool,
-    /// Whether Kubernetes delays its restart after repeated crashes.
+    /// Whether the pod is in crash loop backoff: Kubernetes delays its restart after repeated crashes.
     pub(super) backs_off: bool,
     /// Whether the pod is being deleted.
     pub(super) leaves: bool,

@@ -29,7 +29,7 @@ impl ProcessControl {
         }
     }
 
-    /// Forgets all killed members. All of them may start.
+    /// Clears the record of killed members. Does not remove the taints from their machines.
     pub(super) fn forget(&mut self) {
         self.killed.clear();
     }
@@ -93,7 +93,7 @@ impl ProcessControl {
             .iter()
             .map(|pod| self.delete(pod, &["--grace-period=0", "--force"]));
         try_join_all(deleted).await?;
-        // The kubelet may have restarted the process before it noticed that the pod was deleted.
+        // Kill the processes again. The kubelet may have restarted them before it noticed that the pod was deleted.
         try_join_all(pods.iter().map(pods::kill_all)).await.map(drop)
     }
 

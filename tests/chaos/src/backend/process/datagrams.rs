@@ -102,7 +102,7 @@ fn reach(to: SocketAddr) -> std::io::Result<()> {
 fn hear(at: SocketAddr, within: Duration) -> std::io::Result<()> {
     let socket = UdpSocket::bind(at)?;
     socket.set_read_timeout(Some(within))?;
-    // The sender waits for this line.
+    // Signal that the receiver is ready. The sender is started only after this line is printed.
     println!("listening");
     std::io::stdout().flush()?;
     let mut heard = [0; WORD.len()];

@@ -254,7 +254,8 @@ mod tests {
         }
         let path = dead.path.clone();
         drop(dead);
-        // If another test is starting a child process, that child also holds the lock until it executes its program.
+        // Retry the cleanup. A child process that another test has just forked inherits the directory lock and holds it
+        // until `exec`.
         for _ in 0..500 {
             sweep(parent.path()).unwrap();
             if !path.exists() {

@@ -23,7 +23,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 /// The addresses that a member uses.
 #[derive(Clone, Debug)]
 pub(super) struct Address {
-    /// Address on which it listens.
+    /// Address on which the member listens.
     pub(super) listens: String,
     /// Address that other members and clients connect to: the listen address, or the address of the member's proxy.
     pub(super) serves: String,
@@ -57,7 +57,7 @@ impl Members {
         }
     }
 
-    /// Starts a member. `wrapped` is the prefix of its command line.
+    /// Starts a member. `wrapped` is a command prefix, for example one that runs the member in its network namespace.
     pub(super) fn start(&mut self, member: Member, address: &Address, wrapped: Vec<String>) -> Result<()> {
         if self.condition(member)? != Condition::Gone {
             bail!("{member} is already running");

@@ -25,9 +25,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Maximum size of a piece, which is the data of one socket read, in bytes.
+/// Maximum number of bytes that the proxy takes from a socket in one read.
 const PIECE: usize = 16 * 1024;
-/// Maximum number of pieces in flight, per connection and direction.
+/// Maximum number of data chunks (one per socket read) that the proxy buffers, per connection and direction.
 const PIECES: usize = 64;
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// How long to watch a link for traffic. It is longer than the interval at which members send data to each other.
@@ -45,7 +45,7 @@ struct LinkControl {
     state: watch::Sender<LinkState>,
     /// Number of forwarded bytes.
     passed: AtomicU64,
-    /// Delay of the last piece, in microseconds.
+    /// How long the proxy held the most recent chunk of data before forwarding it, in microseconds.
     transit: AtomicU64,
 }
 
@@ -288,11 +288,12 @@ async fn pass(from: OwnedReadHalf, mut to: OwnedWriteHalf, gate: Option<Arc<Link
 }
 
 impl LinkControl {
-    /// Waits until the link may forward a piece that arrived at `came`.
+    /// Waits until the link is not blocked and its delay has passed. The delay counts from `came`, when the data
+    /// arrived at the proxy.
     async fn pass(&self, came: Instant, bytes: usize) {
         let mut state = self.state.subscribe();
         loop {
-            // `self` owns the sender, so `changed` cannot fail.
+            // `self` owns the sender of the watch channel, so `state.changed()` below cannot fail.
             let LinkState { partitioned, delay } = *state.borrow_and_update();
             if partitioned {
                 let _ = state.changed().await;

@@ -64,8 +64,8 @@ fn lost_update() {
     assert_eq!(bench.get("x").unwrap().0, "11");
 }
 
-/// A transaction reads x before a second transaction commits changes to x and y, and reads y afterwards. The reader
-/// must not commit.
+/// A reader reads `x`. A second transaction then commits changes to `x` and `y`, and the reader reads the new `y`. The
+/// reader must not commit.
 #[test]
 fn read_skew() {
     let mut groups = [Bench::new(Limits::default()), Bench::new(Limits::default())];

@@ -108,8 +108,8 @@ fn repeated_steps_of_a_cut_return_the_first_result() {
     );
 }
 
-/// The steps of two backups interleave. The group keeps only the record of the last cut. It must never confirm a pause
-/// that expired, and late steps of one backup must not affect the other.
+/// The steps of two backups interleave, and the group keeps only the record of the last cut. The group must never
+/// confirm an expired pause. Late steps of one backup must not affect the other backup.
 #[test]
 fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     const OTHER: CutId = CutId(71);
@@ -223,8 +223,8 @@ fn a_home_group_reports_the_commits_in_its_snapshot() {
     let found = ask(&bench, &[id(1), id(2), id(3), id(4)]);
     let not = CutVerdict::NotCommitted;
     assert_eq!(found, [committed, not, not, not]);
-    // Some participants have not resolved the commit, so its record stays. After the maximum transaction age, the
-    // outcome of a transaction without a record is unknown.
+    // The commit record is kept, because some participants have not resolved the commit. A transaction without a record
+    // is reported as `Expired` once it exceeds the maximum transaction age.
     bench.write(T + MAX_AGE + 10, None, put("c", "1"));
     assert_eq!(ask(&bench, &[id(1), id(4)]), [committed, CutVerdict::Expired]);
 }

@@ -247,7 +247,7 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
     let of = |home| calls.iter().filter(|(_, _, to, _)| *to == home).count();
     assert_eq!((of(elsewhere()), of(other)), (256, 1));
 
-    // When the home group answers again, the primary sends the calls for the queued transactions.
+    // Once the home group answers, the primary sends the calls that it had held back for the remaining transactions.
     let aborted = || TransactionAnswer::Decision(Decision::Aborted(AbortCause::Abandoned));
     for (node, call, _, _) in calls {
         world.other_answers(node, call, aborted());

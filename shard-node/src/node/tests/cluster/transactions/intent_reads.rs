@@ -36,7 +36,8 @@ fn key_with_intent() -> (World, NodeId, TransactionId, Index) {
     (world, primary, id, at)
 }
 
-/// Takes the only call in flight, which must look up this transaction.
+/// Asserts that exactly one call is in flight and that it is a lookup of transaction `id`. Removes and returns that
+/// call.
 fn looked_up(world: &mut World, id: TransactionId) -> (NodeId, CallId) {
     let calls = world.calls();
     let [(node, call, to, operation)] = &calls[..] else {
@@ -147,7 +148,8 @@ fn a_read_without_a_known_decision_fails_as_locked() {
     let read = world.begin(primary, linearizable("a"));
     for _ in 0..60 {
         for (node, call, _, operation) in world.calls() {
-            // The primary also calls the home group to decide the transaction.
+            // Besides the read's lookups, expect `Decide` calls: the primary also asks the home group to decide the
+            // in-doubt transaction.
             let is_look_up = matches!(operation, TransactionOperation::LookUp(_));
             assert!(is_look_up || matches!(operation, TransactionOperation::Decide(_)));
             world.other_is_silent(node, call);

@@ -143,7 +143,7 @@ fn a_new_reader_is_aborted_if_an_older_writer_waits() {
     assert!(is_prepared(world.reply(writer).expect("the writer must get the lock")));
 }
 
-/// Overlapping readers keep the key locked at all times.
+/// Overlapping readers keep the key locked at all times. A plain write to the key must still complete.
 #[test]
 fn a_plain_write_is_not_starved_by_overlapping_readers() {
     let (mut world, primary) = World::settled();
@@ -181,8 +181,8 @@ fn a_plain_write_is_not_starved_by_overlapping_readers() {
     ));
 }
 
-/// A prepare that is older than all lock holders does not give way to a waiting write. The older transaction can hold
-/// locks in other groups, and a lock holder in this group may be waiting for those locks.
+/// A prepare that is older than all lock holders must not be aborted in favour of a waiting plain write. Its
+/// transaction can hold locks in other groups, and a lock holder in this group may be waiting for those locks.
 #[test]
 fn a_transaction_older_than_the_lock_holders_is_not_aborted_for_a_plain_write() {
     let (mut world, primary) = World::settled();
@@ -305,7 +305,8 @@ fn contention_during_a_failover_leaves_no_locks_and_no_unanswered_requests() {
         world.pass(700);
         world.until_in_sync(3);
         primary = world.primary();
-        // Transactions that lost their responses in the failover are still in doubt. The home group aborts them.
+        // Transactions whose responses were lost in the failover are still in doubt. Answer as their home group and
+        // abort them.
         for _ in 0..100 {
             for (node, call, _, operation) in world.calls() {
                 assert!(matches!(operation, TransactionOperation::Decide(_)), "{operation:?}");

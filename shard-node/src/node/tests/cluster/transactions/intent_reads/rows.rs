@@ -30,7 +30,8 @@ fn scans_return_committed_intents_in_their_range() {
     let mut look = |limit| {
         let read = world.begin(primary, scan(limit));
         let calls = world.calls();
-        // The calls are in the order of the transactions. A short scan ends before the second intent.
+        // Answer the lookups in transaction order. A scan with a small limit ends before the second intent, so it makes
+        // only the first lookup.
         let states = [TransactionState::Decided(committed(id)), TransactionState::NotSeen];
         for ((node, call, _, _), state) in calls.into_iter().zip(states) {
             let result = answer_of_other(TransactionAnswer::State(state));
