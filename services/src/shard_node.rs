@@ -47,8 +47,8 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     tokio::select! {
         ended = node.ended() => return Err(ExitReason::of_end(ended)),
         reason = metadata.refused() => {
-            // The node never joined the cluster, or another process has taken its number. Other nodes take over its
-            // groups.
+            // This process must stop: its data directory failed the startup check, or another process has taken its
+            // node number. If the node was the primary of any groups, other nodes take them over.
             let _ = node.shutdown().await;
             return Err(ExitReason::Service(reason));
         }

@@ -344,7 +344,7 @@ impl Client {
         ClientAction::Call { copies, want, timeout }
     }
 
-    /// Handles the timeout of an attempt.
+    /// Handles a call that got no response in time.
     pub fn silence(&mut self, now: Time) -> ClientAction {
         self.awaited = None;
         self.unsure(now)

@@ -53,8 +53,8 @@ impl StateMachine {
         buffer.put_slice(&id_key(id));
         buffer.put_slice(&record);
         let (key, intent) = (self.intent_key(&write.key), buffer.freeze());
-        // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. Most intents are
-        // then removed before they reach the disk.
+        // `put_new` is safe, because the exclusive lock guarantees that the key has no other intent. With `put_new`,
+        // an intent that is resolved before its batch is written never reaches the disk.
         match self.bugs.has(Bug::ForgetLocksOnFailover) {
             false => store.put_new(Space::State, key, intent),
             true => store.put(Space::State, key, intent),
