@@ -112,7 +112,7 @@ fn a_lost_update_is_found() {
         &[during("x= x+1"), during("x= x+2"), during("x=1,2")],
     );
     assert!(
-        text.contains("read k1/x as empty, without 1, appended by #0 (rw)"),
+        text.contains("read k1/x as empty, and missed element 1 of #0 (rw)"),
         "{text}"
     );
     assert_found(
@@ -136,7 +136,7 @@ fn a_lost_update_is_found_even_if_the_list_is_not_read_again() {
 fn read_skew_is_found() {
     let text = assert_found(Anomaly::ReadSkew, &[during("x+1 2-x+1"), during("x= 2-x=1")]);
     // This text is also shown in docs/verification.md.
-    let expected = "G-single (read skew): #1 -> #0 -> #1: #1 read k1/x as empty, without 1, appended by #0, which no read \
+    let expected = "G-single (read skew): #1 -> #0 -> #1: #1 read k1/x as empty, and missed element 1 of #0, which no read \
                     has seen (rw); #1 read k2/x up to 1, appended by #0 (wr)\
                     \n  #1 c1 [0..100] read k1/x: [], read k2/x: [1] -> committed\
                     \n  #0 c1 [0..100] append 1 to k1/x, append 1 to k2/x -> committed";
@@ -228,7 +228,7 @@ fn a_lost_append_is_found() {
         &[transaction((0, 10), "x+1"), transaction((20, 30), "x=")],
     );
     assert!(
-        text.contains("without 1, appended by #0, which no read has seen"),
+        text.contains("and missed element 1 of #0, which no read has seen"),
         "{text}"
     );
     assert_found(Anomaly::LostAppend, &[during("x+1 x+2"), during("x=2")]);

@@ -257,8 +257,8 @@ pub enum Effect {
         /// them.
         recheck_before: Option<Mono>,
     },
-    /// Answer these proposals with their outcomes, once they are applied, although earlier proposals must still wait.
-    /// These proposals resolve in-doubt transactions, so they do not wait for `min_in_sync` (rule 6).
+    /// Answer each of these proposals with its outcome as soon as it is applied. They resolve in-doubt transactions, so
+    /// they do not need `min_in_sync` replicas (rule 6). Earlier proposals that do need them stay unanswered.
     AcknowledgeAlone {
         /// Indexes of the proposals, in ascending order.
         at: Vec<Index>,
