@@ -1,16 +1,16 @@
 //! Measures the cost of a node's data: memory, disk space, time to open, and latency of point reads.
 //!
 //! `footprint DIRECTORY KEYS [GROUPS]` fills an empty directory with KEYS keys over GROUPS groups (default 8). Each
-//! value has 100 bytes. The writes go through log, state machine and retry table, as in a real node. In a directory
-//! that was filled before, it only opens and reads. A second run therefore shows a node after a restart. The last line
-//! is the size of the directory on disk.
+//! value has 100 bytes. The writes go through log, state machine and retry table, as in a real node. If the directory
+//! is already filled, the program only opens it and reads keys. A second run therefore measures a node after a restart.
+//! The last line of the output is the size of the directory on disk.
 
 use bytes::Bytes;
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_replication::LogChange;
 use fulcrum_shard_node::state_machine::{Limits, StateMachine, encode_writes};
 use fulcrum_shard_node::storage::{
-    BatchDone, DataDirectoryOwner, Durability, FjallBackend, FjallOptions, GroupStore, Notifier, Store,
+    BatchDone, DataDirectoryOwner, DiskBackend, DiskOptions, Durability, GroupStore, Notifier, Store,
 };
 use fulcrum_types::{
     ClientId, Condition, Entry, GroupId, IdempotencyKey, LogPosition, Mutation, NodeId, Payload, ReplicatedTime,
@@ -57,7 +57,7 @@ impl Node {
         let notifier: Notifier = Arc::new(move |d| {
             let _ = sender.send(d);
         });
-        let (backend, _) = FjallBackend::open(path, &owner, FjallOptions::default(), notifier)?;
+        let (backend, _) = DiskBackend::open(path, &owner, DiskOptions::default(), notifier)?;
         println!("engine open after {:?}", SystemClock.now().mono.since(start));
         let store = Store::new(Box::new(backend));
         let mut replicas = Vec::new();
@@ -222,7 +222,7 @@ fn main() -> Outcome<()> {
         let start = SystemClock.now().mono;
         node.fill(keys)?;
         println!(
-            "filled with {keys} keys: {:?}; memory {}",
+            "filled with {keys} keys in {:?}; memory {}",
             SystemClock.now().mono.since(start),
             memory()
         );

@@ -1,7 +1,7 @@
 //! Bugs that tests can plant in a node, to prove that verification finds them.
 //!
-//! Without the feature `planted-bugs` none can be planted, and [`Bugs::has`] is a constant. The compiler then removes
-//! the code of the bugs.
+//! Without the feature `planted-bugs`, no bug can be planted and [`Bugs::has`] always returns `false`. The compiler
+//! then removes the code of the bugs.
 
 use fulcrum_types::{Index, Version, WriteOutcome};
 
@@ -48,7 +48,7 @@ pub enum Bug {
     VersionOfTheResolve,
     /// Does not advance replicated time in groups without writes.
     TimeStandsStill,
-    /// Reads the old value of a key with an intent, regardless of the decision.
+    /// Ignores intents in reads, and so returns a key's old value even if the intent's transaction has committed.
     ReadPastIntents,
     /// Prepares and commits although the group is paused for a backup.
     PrepareWhilePaused,

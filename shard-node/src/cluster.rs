@@ -3,7 +3,8 @@
 //! No client request waits for the metadata store. While the store is unreachable, the node continues with the map and
 //! the configurations that it has. Primary leases are between replicas and do not depend on the store.
 //!
-//! Every call has a deadline. A call without an answer by then has an *unknown* outcome and never counts as failed.
+//! Every call to the metadata store has a deadline. A call that times out has an *unknown* outcome and never counts as
+//! failed.
 
 use crate::event::Event;
 use crate::inbox::Inbox;
@@ -60,7 +61,8 @@ pub(crate) struct Placing {
     pub(crate) metrics: PlacementMetrics,
 }
 
-/// The registration of this node and its timeouts.
+/// The data with which this node registers in the metadata store, its lease duration, and the deadline for calls to the
+/// store.
 pub(crate) struct Membership {
     pub(crate) node: NodeId,
     pub(crate) info: NodeInfo,
@@ -266,7 +268,7 @@ async fn recorded_disk_version(store: &ClusterStore, node: NodeId, deadline: Dur
         match within(deadline, store.disk_version(node)).await {
             Ok(recorded) => return recorded,
             Err(error) => {
-                tracing::warn!(%node, %error, "cannot read the disk version; replicas start once it is known; retrying")
+                tracing::warn!(%node, %error, "cannot read the disk version; retrying; no replica starts without it")
             }
         }
         tokio::time::sleep(pause).await;
@@ -274,8 +276,9 @@ async fn recorded_disk_version(store: &ClusterStore, node: NodeId, deadline: Dur
     }
 }
 
-/// Forwards updates of the cluster map, configurations and tokens from the metadata store. Sends the recorded disk
-/// version first, because the node compares it with the version on its disk before it starts any replica.
+/// Forwards updates of the cluster map, configurations and tokens from the metadata store. Before any update, sends the
+/// event loop the disk version that the store has recorded. The node must compare that version with the one on its disk
+/// before it starts any replica.
 async fn follow(
     mut store: watch::Receiver<Option<ClusterStore>>,
     node: NodeId,
@@ -377,7 +380,7 @@ impl Caller {
                     let result = within(deadline, write).await;
                     metrics.metadata_call("record_disk_version", outcome_of(&result));
                     if let Err(error) = result {
-                        tracing::debug!(version, %error, "cannot record the disk version; the next update supersedes it");
+                        tracing::debug!(version, %error, "cannot record the disk version; will try with the next one");
                     }
                 }
                 Call::ReadConfiguration { group } => {
@@ -407,7 +410,8 @@ fn outcome_of<T>(result: &Result<T, StoreError>) -> &'static str {
 }
 
 /// Converts the result of a compare-and-swap into the `CasOutcome` for the replication core. Every error counts as an
-/// unknown outcome, even if it changed nothing. The core then reads the configuration again.
+/// unknown outcome, even if the store certainly did not apply the change. After an unknown outcome, the core reads the
+/// configuration again.
 fn cas_outcome(group: GroupId, result: Result<CasResult, StoreError>) -> CasOutcome {
     match result {
         Ok(CasResult::Won(configuration)) => CasOutcome::Won(configuration),

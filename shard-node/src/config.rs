@@ -1,7 +1,7 @@
 //! Settings of a shard-node, from `shard_node.toml`, `FULCRUM__...` variables and flags.
 //!
-//! A node runs one event loop on one thread. To use more cores, a process runs more nodes. Several event loops on one
-//! journal would compete for its lock.
+//! A node runs only one event loop, on one thread, because several loops would compete for the lock of the node's
+//! journal (its write-ahead log). To use more cores, run more nodes.
 
 use crate::inbox::Bounds;
 use crate::memory::{MEMORY_MIN, MemoryShares, default_memory};
@@ -38,7 +38,7 @@ pub struct ShardNodeConfig {
     pub data_dir: PathBuf,
     /// Failure zone of the node. Replicas of one group are placed in different zones.
     pub zone: Option<String>,
-    /// Memory for applied state, hot records, block cache and memtables. Default: a quarter of the memory of the
+    /// Memory for applied state, hot records, block cache and recent changes. Default: a quarter of the memory of the
     /// machine or container.
     pub memory: Option<ByteSize>,
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
@@ -86,7 +86,7 @@ pub struct SlowReplicasConfig {
     /// A replica leaves the in-sync set after it has been slow for this long.
     #[serde(with = "duration")]
     pub remove_after: Duration,
-    /// A removed replica counts as fast again below this delay.
+    /// A replica that was removed for being slow counts as fast again when it delays commits by less than this.
     #[serde(with = "duration")]
     pub return_below: Duration,
     /// A removed replica returns after it has been fast for this long.
@@ -118,8 +118,8 @@ pub struct TimesConfig {
     /// Interval between placement checks on the node where placement is active.
     #[serde(with = "duration")]
     pub placement_check: Duration,
-    /// Minimum pause between two failovers of one group. The pause doubles with each failover that follows within twice
-    /// the previous pause. No pause applies if the primary's node has no lease in the metadata store.
+    /// Minimum pause between two failovers of one group. The pause doubles if the next failover happens within twice
+    /// the current pause. No pause applies if the primary's node has no lease in the metadata store.
     #[serde(with = "duration")]
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.

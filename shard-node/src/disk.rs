@@ -1,12 +1,13 @@
 //! Monitors the disk. A node must not renew its primary leases while an fsync hangs.
 //!
-//! [`DiskWatch`] times every batch that goes to the storage writer. After the disk has been idle for 1 s, the watch
-//! writes and syncs a small file in the data directory. This detects a silent disk failure before the next write.
+//! [`DiskWatch`] times every batch that goes to the storage writer. After the disk has been idle for 1 s, `DiskWatch`
+//! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
+//! the next write.
 
 use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, RangeIter, Reader, StorageError};
 use bytes::Bytes;
 use fulcrum_common::Clock;
-use fulcrum_types::Mono;
+use fulcrum_types::{GroupId, Mono};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    fn of(path: &Path) -> std::io::Result<Self> {
+    pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
         let found = rustix::fs::statvfs(path)?;
         Ok(Self {
             free: found.f_bavail.saturating_mul(found.f_frsize),
@@ -123,8 +124,8 @@ impl DiskWatch {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Measures the free space every 5 s. It runs outside the event loop, because a file system that hangs must not
-    /// block the loop. Call it within a tokio runtime.
+    /// Measures the free space every 5 s. The measurement runs on a blocking thread, so that a hanging file system
+    /// cannot block the event loop. Call this method within a tokio runtime.
     pub(crate) fn measure_space(self: &Arc<Self>, now: Mono) {
         let mut space = self.lock_space();
         if space.measuring || now < space.next {
@@ -172,20 +173,20 @@ impl<B: Backend> Backend for Watched<B> {
         self.backend.submit(id, batch, sync);
     }
 
-    fn snapshot(&self) -> Box<dyn Reader + Send> {
-        self.backend.snapshot()
+    fn maintain(&mut self) {
+        self.backend.maintain();
+    }
+
+    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
+        self.backend.snapshot(group)
     }
 
     fn discard(&self, space: storage::Space, start: Bytes, end: Bytes) -> Discarded {
         self.backend.discard(space, start, end)
     }
 
-    fn compact(&self) {
+    fn compact(&mut self) {
         self.backend.compact();
-    }
-
-    fn removal_marker(&self) -> Option<Bytes> {
-        self.backend.removal_marker()
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {

@@ -184,11 +184,11 @@ impl Effects {
                     %group,
                     keyspace,
                     ?missing,
-                    "no majority of the voters answers; this replica rejects writes and linearizable reads"
+                    "no majority of the voters is reachable; this replica rejects writes and linearizable reads"
                 );
             }
             Observation::MajorityChanged { group, .. } => {
-                tracing::info!(%group, keyspace, "a majority of the voters answers again");
+                tracing::info!(%group, keyspace, "a majority of the voters is reachable again");
             }
             Observation::CertificateOpened { .. }
             | Observation::DivergenceRecorded { .. }

@@ -24,7 +24,8 @@ use tokio::sync::{oneshot, watch};
 /// Maximum number of requests per iteration. Further requests wait for a later iteration, so that finished responses
 /// reach their clients first.
 const REQUESTS_PER_ITERATION: usize = 512;
-/// An iteration sends the responses of finished reads each time it has handled this many requests.
+/// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
+/// the iteration.
 const REQUESTS_PER_RELEASE: usize = 64;
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
@@ -131,8 +132,8 @@ impl EventLoop {
             // hundreds of reads.
             if unreleased >= REQUESTS_PER_RELEASE {
                 unreleased = 0;
-                // Read the clock into `now` for `release`. The remaining requests of this iteration use the same
-                // reading, so time never goes back for the node.
+                // Update `now` for the call to `release`. The remaining requests of this iteration must also use the
+                // new reading, so that the node never sees time go backwards.
                 now = self.clock.now();
                 self.node.release(now, &mut self.outputs);
                 end = end.or(self.run_outputs());
@@ -262,8 +263,8 @@ impl EventLoop {
     }
 }
 
-/// Returns how many queued submissions the next iteration takes. A coalesced submission counts towards
-/// `REQUESTS_PER_ITERATION` once for each request that it contains.
+/// Returns how many queued submissions the next iteration takes. Each request inside a coalesced submission counts
+/// towards `REQUESTS_PER_ITERATION`.
 fn iteration_share(requests: &VecDeque<Submission>) -> usize {
     let mut room = REQUESTS_PER_ITERATION;
     let fits = |submission: &&Submission| {

@@ -118,7 +118,7 @@ struct Queues {
     last_id: u64,
     outstanding: usize,
     shed: Shed,
-    /// The event loop was already woken for the waiting events.
+    /// Whether the event loop has already been woken to process the queued events.
     woken: bool,
     /// Reason why the event loop ended. `None` while it runs.
     closed: Option<String>,
@@ -229,7 +229,7 @@ impl Inbox {
     }
 
     /// Waits for events and moves them into `into`. If `into` still holds requests from the last iteration, this method
-    /// only yields once to the other tasks of this thread, then appends the new events.
+    /// does not wait. It yields once to the other tasks of this thread, then appends any new events.
     pub(crate) async fn take(&self, into: &mut InboxBatch) {
         if into.requests.is_empty() {
             self.wake.notified().await;

@@ -28,8 +28,8 @@ const SERVICES: &[&str] = &[
 /// Serves until `closing` is cancelled. Calls in flight then finish, and new ones are rejected. Returns an error if the
 /// server fails.
 ///
-/// The client API shares the port with the internal services. Only routers, coordinators and peers may call the
-/// internal services, which therefore have their own authentication check.
+/// The client API shares the port with the internal services. The internal services have their own authentication
+/// check, because only routers, coordinators and peers may call them.
 pub(crate) async fn serve(
     listener: TcpListener,
     acceptor: Option<Acceptor>,
@@ -39,7 +39,8 @@ pub(crate) async fn serve(
     peers: PeerService,
     closing: CancellationToken,
 ) -> Result<(), String> {
-    // Check the certificate first, if connections are encrypted, then the internal secret.
+    // Internal services first check the caller's certificate (only if connections are encrypted) and then the internal
+    // secret.
     let role = OnlyServices::new(acceptor.is_some());
     let kv = KvServer::new(KvService {
         context: context.clone(),

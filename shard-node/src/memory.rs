@@ -1,24 +1,21 @@
 //! Divides the setting `memory` among the parts of a node that keep data in memory.
 
-use crate::storage::FjallOptions;
+use crate::storage::DiskOptions;
 use fulcrum_common::memory::{ByteSize, available};
 
 const MIB: u64 = 1024 * 1024;
 
 /// The smallest value of the `memory` setting at which the storage engine works well.
 pub(crate) const MEMORY_MIN: ByteSize = ByteSize(32 * MIB);
-/// The default of `memory` is the available memory divided by this number. Requests, logs, connections and the system's
-/// file cache need the rest.
+/// The default of `memory` is the available memory divided by this number. The remaining memory is left for requests,
+/// logs, connections and the system's file cache.
 const DEFAULT_SHARE: u64 = 4;
 
 /// Upper limit for applied state that is not written yet. A restart rebuilds this state from the log, so a higher limit
 /// would make restarts too slow.
 const APPLIED_STATE_MAX: u64 = 64 * MIB;
-/// Upper limit for the memtable size. Larger memtables would make writes wait for flushes.
-const MEMTABLE_MAX: u64 = 64 * MIB;
-/// Size limit of the journals, as a multiple of the memtable size. The engine keeps a journal until its writes have
-/// been flushed.
-const MEMTABLES_A_JOURNAL: u64 = 8;
+/// Upper limit for the changes between two checkpoints. A restart reads up to three times this amount of journal.
+const CHECKPOINT_MAX: u64 = 64 * MIB;
 
 /// Default of the setting `memory` for each of `nodes` nodes in this process.
 #[must_use]
@@ -29,29 +26,31 @@ pub fn default_memory(nodes: u64) -> ByteSize {
 /// Memory limit of each part, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// Limit for applied state that is not yet written to disk. The same amount again can be in the process of being
-    /// written.
+    /// Limit for applied state that waits to be written to disk. A batch that is currently being written can use the
+    /// same amount of memory in addition.
     pub(crate) applied_state: usize,
-    /// Limit for the cache of decoded records.
+    /// Limit for the cache of hot records.
     pub(crate) hot_records: usize,
-    /// Block cache and memtables.
-    pub(crate) engine: FjallOptions,
+    /// Limits of the storage engine: the block cache size and the amount of changes between two checkpoints.
+    pub(crate) engine: DiskOptions,
 }
 
 impl MemoryShares {
-    /// Gives a quarter each to the hot records and the block cache, and 1/8 to applied state. The rest is for the
-    /// memtables of log and state. Log and state can each have two more memtables that wait to be flushed.
+    /// Divides `memory` into these shares:
+    /// - 1/4 for hot records.
+    /// - 1/4 for the block cache.
+    /// - At most 1/8 for applied state: 1/16 for state that waits to be written, and 1/16 for the batch being written.
+    /// - At most 3/8 for changes that the storage engine has not written to its tables yet. Their size is at most three
+    ///   times `checkpoint_bytes`. The overhead of the maps that hold them doubles this amount.
     pub(crate) fn of(memory: ByteSize) -> Self {
         let bytes = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
-        let memtable = (memory.0 / 16).min(MEMTABLE_MAX);
         Self {
             applied_state: bytes((memory.0 / 16).min(APPLIED_STATE_MAX)),
             hot_records: bytes(memory.0 / 4),
-            engine: FjallOptions {
+            engine: DiskOptions {
                 cache_bytes: memory.0 / 4,
-                memtable_bytes: memtable,
-                journal_bytes: memtable * MEMTABLES_A_JOURNAL,
-                ..FjallOptions::default()
+                checkpoint_bytes: (memory.0 / 16).min(CHECKPOINT_MAX),
+                ..DiskOptions::default()
             },
         }
     }
@@ -70,8 +69,8 @@ mod tests {
                 hot_records,
                 engine,
             } = MemoryShares::of(memory);
-            let memtables = 2 * 3 * engine.memtable_bytes;
-            let all = 2 * applied_state as u64 + hot_records as u64 + engine.cache_bytes + memtables;
+            let changes = 2 * 3 * engine.checkpoint_bytes;
+            let all = 2 * applied_state as u64 + hot_records as u64 + engine.cache_bytes + changes;
             assert!(all <= memory.0, "the parts use {all} bytes of {memory}");
             assert!(all >= memory.0 / 2, "the parts use only {all} bytes of {memory}");
         }

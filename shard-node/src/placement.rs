@@ -1,8 +1,9 @@
 //! Placement service: decides which nodes hold and lead each group. It is active on one node at a time.
 //!
-//! The active node reads the metadata store, steps the placement core and applies the changes that the core returns. It
-//! holds a leader key that expires with its node lease. Every change is conditional on that key, so a node that lost
-//! the key without noticing cannot change anything. The other nodes only check that an active node exists.
+//! The active node reads the metadata store, steps the placement core and applies the changes that the core returns.
+//! The active node holds a leader key that expires with its node lease. Every change is conditional on that key, so a
+//! node that lost the key without noticing cannot change anything. The other nodes only check that an active node
+//! exists.
 //!
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
 //! The service requests transfers of the primary role in the same way as an operator.
@@ -57,8 +58,8 @@ impl Placer {
                     self.act(&store, &backends, placement, leader, &view).await;
                 }
                 Ok(None) => acting = self.rest(),
-                // Placement changes nothing without the cluster state. No reset is needed here, because the placement
-                // core itself detects a long gap between successful reads.
+                // Skip this check, because placement cannot act without the cluster state. The placement core needs no
+                // reset: it detects a long gap between successful reads itself.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the cluster state; placement pauses until the next check")
                 }

@@ -13,7 +13,7 @@ use crate::metrics::{NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::server::{Orders, Started};
 use crate::service::ServiceContext;
-use crate::storage::{DataDirectoryOwner, FjallBackend, StorageError, Store};
+use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_common::auth::{Guard, Internal};
 use fulcrum_common::entropy::random_u64;
@@ -98,7 +98,8 @@ impl NodeRuntime {
             Ok(runtime) => runtime,
             Err(source) => {
                 let target = config.node().to_string();
-                // The send fails if the caller of `ShardNode::start` is gone. The error is then dropped.
+                // If the caller of `ShardNode::start` has stopped waiting, the send fails and the start error is
+                // dropped.
                 let _ = started.send(Err(StartError::Io {
                     action: "create a runtime for",
                     target,
@@ -150,7 +151,8 @@ async fn work(
     let (node, end) = tokio::select! {
         ended = event_loop.run() => ended,
         () = leave => return Ok(()),
-        // The node cannot work without its gRPC server. The node ends as in a crash, and its supervisor restarts it.
+        // The node cannot work without its gRPC server. If the server fails, the node stops without a clean shutdown,
+        // and its supervisor restarts it.
         reason = failure(&mut tasks.server) => {
             tracing::error!(%reason, "the node is stopping because of a failure");
             return Err(reason);
@@ -195,8 +197,8 @@ impl Holds {
     }
 }
 
-/// Transfers every primary role that another replica can take, for at most `within`. Then waits up to 1 s until the
-/// node has left the in-sync sets. The node stays in sets that have too few other members.
+/// Transfers every primary role that another replica can take, and waits at most `within` for the transfers. Then waits
+/// up to 1 s until the node has left the in-sync sets. The node stays in sets that have too few other members.
 async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     inbox.event(Event::Drain);
     let mut holds = Holds::Leads;
@@ -401,7 +403,7 @@ fn open_node(
         None => notifier,
     };
     let memory = config.memory_shares();
-    let (backend, clean) = FjallBackend::open(&config.data_dir, &owner, memory.engine, notifier).map_err(refused)?;
+    let (backend, clean) = DiskBackend::open(&config.data_dir, &owner, memory.engine, notifier).map_err(refused)?;
     let backend = Watched {
         backend,
         watch: disk.clone(),
@@ -445,7 +447,8 @@ fn start_error(config: &ShardNodeConfig, error: StorageError) -> StartError {
     }
 }
 
-/// Reports a stopping node as not ready at once, without waiting for the next status refresh.
+/// Returns the node's readiness check. The check reports a stopping node as not ready immediately, without waiting for
+/// the next status refresh.
 fn readiness(ready: watch::Receiver<Result<(), String>>, stopping: CancellationToken) -> Readiness {
     Arc::new(move || match stopping.is_cancelled() {
         true => Err("the node is stopping".to_owned()),

@@ -55,8 +55,8 @@ impl ShardNode {
 
     /// Starts a node that uses `groups` for its requests to other groups.
     ///
-    /// With `None`, the node still takes part in transactions across groups. It cannot resolve transactions that a
-    /// coordinator abandoned, so reads that encounter their intents fail.
+    /// If `groups` is `None`, the node cannot call other groups but still takes part in cross-group transactions. It
+    /// cannot resolve transactions that a coordinator abandoned, so reads that encounter their intents fail.
     ///
     /// # Errors
     /// As [`ShardNode::start`].
@@ -165,8 +165,8 @@ impl RunningShardNode {
         self.thread.ended().await
     }
 
-    /// Shuts the node down cleanly. It transfers its primary roles as far as time permits, syncs its data and marks it
-    /// as clean.
+    /// Shuts the node down cleanly. The node transfers its primary roles as far as time permits, syncs its data and
+    /// marks the data directory as clean.
     ///
     /// # Errors
     /// The failure that prevented a clean shutdown.

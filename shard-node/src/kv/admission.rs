@@ -27,9 +27,10 @@ impl KeyValueService {
         request: GroupRequest,
     ) -> Result<(), ReplicaFault> {
         let deadline = now.mono + request.deadline;
-        // Reject the request if the keyspace differs, or if this node's cluster map does not show the group's change to
-        // `async` yet. A router with the same outdated map would reject the write's receipt. `WrongGroup` makes the
-        // router retry instead.
+        // Reject the request if it names another keyspace. Also reject it if the group has changed to `async` but this
+        // node's cluster map does not show that yet. The router's map may then be outdated too. If the group applied
+        // the write, such a router would expect a stronger receipt than `async` gives and would withhold the response.
+        // `WrongGroup` makes the router wait and retry instead.
         if self.keyspace.id != request.keyspace || self.map_promises_too_much() {
             let map_version = node.map_version();
             node.reply(id, Err(RequestError::WrongGroup { map_version }));
@@ -41,8 +42,8 @@ impl KeyValueService {
                 match self.check_write_requests(node, &requests) {
                     Ok(()) => {
                         node.requests.insert(id, self.id, deadline);
-                        // Encode the writes again. The received buffer holds a whole batch of requests, and a log entry
-                        // that shared the buffer would keep all of it in memory.
+                        // Encode the writes into a new buffer. The received buffer holds a whole batch of requests, and
+                        // a log entry that shared it would keep the whole batch in memory.
                         self.queue(id, now.mono, encode_writes(&requests), false);
                     }
                     Err(error) => node.reply(id, Err(error)),

@@ -1,11 +1,11 @@
 //! Consistent cuts at one replica: the snapshots that backups read.
 //!
-//! **Guarantees.** A pinned snapshot contains all entries up to and including the pause, and no later ones. It lasts
-//! for [`SNAPSHOT_LEASE`] after the pause or after the last `Keep` entry. Snapshots must expire, because they prevent
-//! the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a primary at
-//! that limit rejects the next pause. Each replica expires its snapshots by its own clock, so another replica can still
-//! be at the limit when the pause arrives. That replica does not pin the new state, and readers use other replicas. A
-//! new cut never evicts an older one.
+//! **Guarantees.** A pinned snapshot contains all entries up to and including the pause entry, and no later ones. It
+//! expires [`SNAPSHOT_LEASE`] after the pause or after the last `Keep` entry. Snapshots must expire, because they
+//! prevent the store from reclaiming overwritten data. A replica pins at most [`SNAPSHOTS_MAX`] snapshots, and a
+//! primary at that limit rejects the next pause. Each replica expires its snapshots by its own clock, so another
+//! replica can still be at the limit when the primary accepts a pause. Such a replica does not pin the new snapshot,
+//! and readers use other replicas. A new cut never evicts an older one.
 //!
 //! **Protocol.** The steps of a cut are log entries, so that all replicas pin and release the same snapshots.
 //! `state_machine/cut.rs` describes their effect on the group. A read carries the cut's id and the position of the
@@ -80,7 +80,7 @@ impl Cuts {
 }
 
 impl KeyValueService {
-    /// Handles a step or a read of a cut.
+    /// Handles a request for a consistent cut: proposes a [`CutStep`], or reads from the pinned snapshot.
     pub(super) fn admit_cut(
         &mut self,
         node: &mut NodeContext,
@@ -119,8 +119,8 @@ impl KeyValueService {
     /// Proposes a step of a cut. The step is accepted even with fewer than `min_in_sync` replicas in sync, so that the
     /// remaining replicas can still be backed up.
     fn admit_cut_step(&mut self, node: &mut NodeContext, arrival: &Arrival, step: CutStep) {
-        // Allow an unlimited pause only for a keyspace that is being dropped. Its groups are paused forever, so that
-        // they accept no new transactions.
+        // Allow an unlimited pause only for a keyspace that is being dropped. The groups of such a keyspace are paused
+        // forever, so that they accept no new transactions.
         let closes = self.keyspace.dropping && matches!(step, CutStep::Pause { pause, .. } if pause == PAUSE_FOREVER);
         if let CutStep::Pause { pause, .. } = step
             && (pause.is_zero() || pause > PAUSE_MAX)

@@ -20,7 +20,8 @@ use crate::node::NodeContext;
 use fulcrum_types::{GroupId, Index, Mono, Now, ReplicatedTime};
 use std::time::Duration;
 
-/// Time between two checks. The primary checks sooner if expired values remain after the last applied entry.
+/// Time between two checks for due expiries. The primary checks sooner if expired values remain after the last applied
+/// entry.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// How many groups of a node are checked in one tick.

@@ -1,13 +1,13 @@
 //! In-doubt transactions: this replica has prepared them and does not know the decision. If the coordinator does not
 //! report the decision, the primary gets it from the home group.
 //!
-//! **Guarantees.** A dead coordinator leaves no transaction in doubt. The primary acts after `in_doubt_timeout` without
-//! a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It asks the home group to record an abort, and
-//! retries until the home group answers. The primary then applies the decision that the home group has recorded: this
-//! abort, or an earlier decision. A new primary restarts both timeouts.
+//! **Guarantees.** No transaction stays in doubt because its coordinator has died. The primary acts after
+//! `in_doubt_timeout` without a coordinator heartbeat, or after `in_doubt_max` despite heartbeats. It asks the home
+//! group to record an abort, and retries until the home group answers. The primary then applies the decision that the
+//! home group has recorded: this abort, or an earlier decision. A new primary restarts both timeouts.
 //!
-//! **Protocol.** Each transaction has one scheduled check. A heartbeat only records its time, so it costs little. If
-//! the check finds a new heartbeat, it schedules the next check.
+//! **Protocol.** Each transaction has one scheduled timeout check. A coordinator heartbeat is cheap, because the
+//! primary only records its arrival time. If the check finds a new heartbeat, it schedules the next check.
 
 use super::KeyValueService;
 use super::calls::CallPurpose;
@@ -129,7 +129,7 @@ impl InDoubt {
         }
     }
 
-    /// Time since the last heartbeat. None if there was none.
+    /// Time since the coordinator's last heartbeat for transaction `id`. Returns `None` if no heartbeat has arrived.
     pub(super) fn silent(&self, id: TransactionId, now: Mono) -> Option<Duration> {
         Some(now.since(self.doubts.get(&id)?.heartbeat?))
     }
@@ -255,8 +255,8 @@ impl KeyValueService {
     }
 
     /// Aborts an in-doubt transaction whose home group was drained and removed. The transaction cannot have committed,
-    /// because a drained group has no unresolved commits. A new primary does nothing until it has applied its inherited
-    /// entries, because one of them may commit the transaction.
+    /// because a drained group has no unresolved commits. A new primary first applies the entries of earlier epochs,
+    /// because one of them may commit the transaction.
     fn abort_without_home(&mut self, id: TransactionId) {
         let is_current = self.log.last_status().ready && !self.log.has_committed();
         if is_current {

@@ -41,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
 const INTENTS_PER_SCAN: usize = 1_024;
 
-/// Which part of an answer an intent changes.
+/// The part of a read's result that an intent can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Spot {
     /// The value of the key at this index in the request.
@@ -128,8 +128,8 @@ impl KeyValueService {
         Ok(found.into_iter().map(spot).collect())
     }
 
-    /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise the read
-    /// waits for the home groups.
+    /// Returns the read if this replica knows the decisions for all intents that the read found. Otherwise parks the
+    /// read until the home groups answer, and returns `None`.
     pub(super) fn await_decisions(
         &mut self,
         node: &mut NodeContext,
@@ -240,9 +240,9 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Schedules the retry of a decision lookup. If the home group was removed, restarts the read instead, because this
-    /// group's primary then resolves the transaction itself. This replica must not infer the decision, because it can
-    /// lag behind the primary.
+    /// Schedules the retry of a decision lookup. If the home group was removed, no lookup can succeed, so the read
+    /// restarts instead. This group's primary then aborts the transaction, or an operator resolves it after a forced
+    /// drop. This replica must not assume an abort: it can lag behind the primary, which may have applied a commit.
     fn retry_lookup(&mut self, node: &NodeContext, id: RequestId, transaction: TransactionId) {
         let pending_reads = &mut self.transactions.pending_reads;
         let Some(read) = pending_reads.reads.get(&id) else {
@@ -258,8 +258,8 @@ impl KeyValueService {
         }
     }
 
-    /// Passes a decision to a waiting read. `verdict` is `None` if the transaction was undecided. After the last
-    /// decision, the read can be answered.
+    /// Passes the result of a decision lookup to a waiting read. `verdict` is `None` if the transaction was still
+    /// undecided. The read continues once it has a result for each of its transactions.
     fn decided(&mut self, id: RequestId, transaction: TransactionId, verdict: Option<Verdict>) {
         let pending_reads = &mut self.transactions.pending_reads;
         let Some(read) = pending_reads.reads.get_mut(&id) else {
@@ -319,8 +319,8 @@ impl KeyValueService {
                 };
                 merge_rows(rows, complete, limit, committed);
                 if rows.is_empty() && !*complete {
-                    // The scan is incomplete but has no rows left, so the client would have no key to resume from.
-                    // Evaluate the read again, because the intents are already being resolved.
+                    // Committed deletes removed all rows of this incomplete scan, so the client would have no key to
+                    // resume from. These intents are already being resolved, so evaluate the read again.
                     self.ask_permit(evaluated.id, evaluated.read);
                     return None;
                 }

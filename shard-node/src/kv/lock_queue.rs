@@ -37,7 +37,8 @@ impl Claim {
     }
 }
 
-/// A waiting request that holds no locks and has precedence over new prepares.
+/// Records that a plain write or one-group transaction waits for a key. This request holds no locks while it waits.
+/// Instead, a new prepare that conflicts with it on the key must give way, if the prepare is younger than `oldest`.
 #[derive(Clone, Copy, Debug)]
 struct Precedence {
     /// The request wants to lock the key exclusively.
@@ -74,7 +75,7 @@ pub(super) struct LockQueue {
     claimed: BTreeMap<Bytes, BTreeSet<Rank>>,
     /// Keys on which a waiting plain write or one-group transaction has precedence over new prepares.
     precedences: BTreeMap<Bytes, BTreeMap<RequestId, Precedence>>,
-    /// Prepares that were proposed again and are not applied yet.
+    /// Prepares that have left this queue to be proposed again and are not applied yet.
     woken: BTreeMap<TransactionId, RequestId>,
 }
 
@@ -213,7 +214,7 @@ impl LockQueue {
         woken
     }
 
-    /// Whether any prepare that was proposed again is not applied yet.
+    /// Whether any prepare has left this queue to be proposed again and is not applied yet.
     pub(super) fn has_woken(&self) -> bool {
         !self.woken.is_empty()
     }
@@ -233,8 +234,8 @@ impl LockQueue {
         Some(transaction)
     }
 
-    /// Returns the transactions that block waiting requests. Each comes with a flag that is true if its prepare was
-    /// proposed again and is not applied yet.
+    /// Returns the transactions that block waiting requests. The flag is true if the blocking transaction's own prepare
+    /// was proposed again and is not applied yet.
     #[cfg(debug_assertions)]
     pub(super) fn waited_for(&self) -> impl Iterator<Item = (TransactionId, bool)> {
         let holders = self.by_holder.keys().copied();

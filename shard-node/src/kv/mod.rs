@@ -94,7 +94,7 @@ pub(crate) enum Forgotten {
     /// The request did not enter the log.
     #[default]
     NotOrdered,
-    /// The request did not enter the log, because it was waiting for a transaction.
+    /// The request was waiting for transaction `by` and did not enter the log.
     Locked { by: TransactionId },
     /// The request entered the log and may be applied.
     Ordered,
@@ -233,8 +233,8 @@ impl KeyValueService {
         self.log.report_progress(&mut node.io, now, &before);
     }
 
-    /// Removes a request without answering it, because the client is gone or the calling function sends the response.
-    /// Returns how far the request had progressed.
+    /// Removes a request without answering it. Use it when the client has disconnected, or when the caller sends the
+    /// response itself. Returns how far the request had progressed.
     pub(crate) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
         let blocked_by = self
             .transactions

@@ -28,8 +28,8 @@ impl KeyValueService {
         }
     }
 
-    /// Returns a premature answer if a planted bug is enabled that replies as soon as the command is appended to the
-    /// log.
+    /// Some planted bugs reply as soon as the command is appended to the log. If such a bug is enabled for this
+    /// command, returns the premature answer.
     pub(super) fn early_answer(&mut self, id: RequestId, index: Index) -> Option<Answer> {
         let bugs = &self.machine.bugs;
         match self.writes.early.remove(&id)? {

@@ -47,7 +47,7 @@ pub(super) struct Read {
     /// Whether the read ignores intents. Set once this group has resolved all committed transactions that the read must
     /// see.
     pub(super) past_intents: bool,
-    /// Selects the current level: 0 is `level`, and n is `acceptable[n - 1]`.
+    /// Selects the consistency level that the read currently attempts: 0 is `level`, and n is `acceptable[n - 1]`.
     choice: usize,
     /// Number of evaluations during which the lease expired or the staleness bound was exceeded.
     pub(super) tries: u32,
@@ -114,8 +114,8 @@ pub(super) struct EvaluatedRead {
     pub(super) is_checked: bool,
 }
 
-/// Pending reads, indexed by request id. The newest read is stored outside the map, because most reads are answered before the next one
-/// arrives.
+/// Pending reads, indexed by request id. The newest read is stored outside the map, because most reads are answered
+/// before the next one arrives.
 #[derive(Default)]
 pub(super) struct ReadTable {
     newest: Option<(RequestId, Read)>,

@@ -42,8 +42,8 @@ impl KeyValueService {
         self.drain(node, now)
     }
 
-    /// Whether the mode offers the level that the read tries now. Transaction lookups and lists are always allowed,
-    /// because no mode loses transaction records.
+    /// Whether the keyspace's replication mode supports the consistency level that the read currently attempts.
+    /// Transaction lookups and lists are always allowed, because no mode loses transaction records.
     fn offers(&self, read: &Read) -> bool {
         is_legal(read.tried(), self.mode())
             || matches!(
@@ -165,7 +165,7 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let mut answer = match self.contradiction(node, &read) {
             Some(error) => Err(error),
-            // The mode has changed while the read waited.
+            // The replication mode changed while the read waited, and the new mode does not support the read's level.
             None if !self.offers(&read) => Err(self.illegal_level(&read)),
             None => self.look_up(node, &read)?,
         };
@@ -223,10 +223,11 @@ impl KeyValueService {
         })
     }
 
-    /// Rejects a read if this replica's history contradicts what the session has seen (rule 8). The check applies at
-    /// every level. Otherwise the session token would advance to a position in this replica's history, and the client
-    /// would never learn that writes were lost. A log that only lags within the same epoch is not a contradiction. A
-    /// replica whose log ends in an older epoch cannot detect a contradiction, so it cannot serve the read.
+    /// Rejects a read if this replica's history contradicts what the session has seen (rule 8). A log that only lags
+    /// within the session's epoch is not a contradiction. A replica whose log ends in an epoch before the session's
+    /// cannot detect a contradiction, so it cannot serve the read. The check applies at every consistency level.
+    /// Without it, the session token would advance to a position in this replica's history, and the client would never
+    /// learn that writes were lost.
     fn contradiction(&self, node: &NodeContext, read: &Read) -> Option<RequestError> {
         let seen = read.seen.filter(|seen| seen.index > Index::ZERO)?;
         let ours = self.log.history().epoch_of(seen.index.min(self.log.history().last()));
@@ -242,6 +243,7 @@ impl KeyValueService {
     }
 
     fn get(&mut self, node: &NodeContext, keys: &[Bytes]) -> Result<Result<Answer, RequestError>, ReplicaFault> {
+        self.machine.prefetch(keys);
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
@@ -280,7 +282,8 @@ impl KeyValueService {
         let lapsed = lapsed && !node.io.bugs.has(Bug::SkipLeaseRecheck);
         if !lapsed && let Some(by) = evaluated.intents.first() {
             if matches!(evaluated.read.kind, ReadKind::Query(Query::Get { coalesced: true, .. })) {
-                // The router retries each get separately, so that only the gets that encounter an intent wait.
+                // A coalesced read fails instead of waiting for the decision. The router then retries each get
+                // separately, so only the gets that encounter an intent wait.
                 return node.reply(evaluated.id, Err(RequestError::Locked { by }));
             }
             match self.await_decisions(node, evaluated) {

@@ -9,8 +9,8 @@ use fulcrum_replication::Status;
 use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
 use std::sync::Arc;
 
-/// A backup is ready only if it heard from its primary within this many grace periods. With a single period, readiness
-/// would flap under load.
+/// A backup is ready only if it has heard from its primary within this many grace periods. A limit of one period would
+/// make readiness flap under load.
 const GRACES: u32 = 2;
 
 impl KeyValueService {
@@ -92,7 +92,7 @@ impl KeyValueService {
         &self.machine
     }
 
-    /// Changes how many bytes of decoded records the replica may cache.
+    /// Changes how many bytes of hot records the replica may cache.
     pub(crate) fn resize_cache(&mut self, bytes: usize) {
         self.machine.resize_cache(bytes);
     }

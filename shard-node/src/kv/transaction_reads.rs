@@ -172,8 +172,9 @@ impl KeyValueService {
         Ok(Ok(TransactionAnswer::Validation(Validation::Valid)))
     }
 
-    /// Returns the intents on the keys that were read. Validation must check intents before it compares versions,
-    /// because a value read from an intent gets its version in the state only when the intent is resolved.
+    /// Returns the intents on the keys that the transaction has read. Validation must check intents before it compares
+    /// versions. The transaction may have read a value from an intent, and the state shows that value's version only
+    /// after the intent is resolved.
     fn intents_seen(&self, node: &NodeContext, reads: &[ReadCheck]) -> Result<BTreeSet<IntentSeen>, ReplicaFault> {
         let mut intents = BTreeSet::new();
         for read in reads.iter().filter(|_| !node.io.bugs.has(Bug::ReadPastIntents)) {
@@ -185,13 +186,13 @@ impl KeyValueService {
         Ok(intents)
     }
 
-    /// Lists the pending transactions: first those in doubt, then unresolved commits. Within both, the oldest come
-    /// first.
+    /// Lists the pending transactions: first the in-doubt transactions, then the unresolved commits. Each of the two
+    /// lists is ordered oldest first.
     fn list(&self, now: Mono, limit: u32) -> Vec<TransactionInfo> {
         let age = |at_ms: u64, known: Option<Duration>| {
             let replicated = Duration::from_millis(self.machine.time().0.saturating_sub(at_ms));
-            // Replicated time does not advance without writes, so also use the locally measured age and take the larger
-            // one.
+            // Replicated time does not advance without writes. Use the larger of the age in replicated time and the
+            // locally measured age.
             replicated.max(known.unwrap_or_default())
         };
         let limit = (limit as usize).min(MAX_TRANSACTION_KEYS);
@@ -227,6 +228,6 @@ impl KeyValueService {
 
 fn not_its_home(id: TransactionId) -> RequestError {
     invalid(format!(
-        "this group is not the home group of transaction {id}; look it up by the first key that it writes"
+        "this group is not the home group of transaction {id}; look up the transaction by its first written key"
     ))
 }

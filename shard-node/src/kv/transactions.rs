@@ -68,7 +68,8 @@ impl KeyValueService {
                     request,
                 }),
             TransactionOperation::Prepare(request) => self.check_prepare(node, &request).map(|()| Command::Prepare {
-                // The home group's prepare decides at once and keeps no locks, so it delays no other request.
+                // The home group's prepare never has to yield to waiting requests: it decides immediately and keeps no
+                // locks, so it cannot delay them.
                 give_way: match request.decides() {
                     true => None,
                     false => self.transactions.lock_queue.gives_way_to(&request),
@@ -103,8 +104,8 @@ impl KeyValueService {
         let keys = part.reads.len() + part.conditions.len() + part.writes.len();
         if !(1..=MAX_TRANSACTION_KEYS).contains(&keys) {
             return Err(invalid(format!(
-                "the transaction has {keys} reads, conditions and writes in this group; the allowed range is 1 to \
-                 {MAX_TRANSACTION_KEYS}"
+                "the transaction has {keys} operations (reads, conditions and writes) in this group; the allowed \
+                 range is 1 to {MAX_TRANSACTION_KEYS}"
             )));
         }
         let mut bytes = 0;
@@ -166,7 +167,8 @@ impl KeyValueService {
         self.check_seen(node, request.seen)
     }
 
-    /// The home group's prepare carries the votes of all other participants. No other prepare carries votes.
+    /// Checks that the home group's prepare carries the votes of all other participants, and that any other prepare
+    /// carries no votes.
     fn check_votes(&self, request: &PrepareRequest) -> Result<(), RequestError> {
         let here = self.as_participant();
         let voters = request.votes.iter().map(|vote| vote.participant);
@@ -192,8 +194,9 @@ impl KeyValueService {
             .filter_map(|resolution| self.machine.promise_to(resolution.id));
         let bytes: u64 = promises.map(|promise| promise.bytes).sum();
         if all.len() > 1 && bytes > MAX_TRANSACTION_BYTES as u64 {
-            // The request is too large for one entry, but each resolution is valid. Propose the resolutions in several
-            // entries. When the sender retries, it finds the transactions resolved.
+            // The request is too large for one log entry, but each resolution is valid. Propose the resolutions in
+            // several entries and reject the request as `Overloaded`. The sender's retry finds the transactions already
+            // resolved.
             self.propose_resolutions(node, all.to_vec());
             return Err(RequestError::Overloaded);
         }

@@ -1,5 +1,5 @@
-//! Commits that some participants may not have resolved. The primary of the home group finishes them if the coordinator
-//! does not.
+//! Commits that some participants may not have resolved. If the coordinator does not deliver a commit decision, the
+//! primary of the home group sends it to the participants.
 //!
 //! A live coordinator reports a commit to all participants within milliseconds. The home group then marks the commit as
 //! resolved. If that has not happened after [`RESEND_AFTER`], the primary sends the commit itself, and retries until

@@ -31,7 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const LOG_BYTES_PER_SEARCH: usize = 512 * 1024;
 /// How many entries one poll searches at a time.
 const ENTRIES_PER_SEARCH: usize = 2_048;
-/// Overhead in bytes that is added to the size of each entry and change.
+/// Fixed overhead in bytes that a log search adds to the size of each entry and each change when it checks its size
+/// limits.
 const OVERHEAD_BYTES: usize = 64;
 
 /// A poll that has not found a change yet.
@@ -60,7 +61,7 @@ impl Watches {
         self.polls.len()
     }
 
-    /// Whether any poll has applied entries left to search.
+    /// Whether any poll has not yet searched the log up to the index `applied`.
     pub(super) fn is_behind(&self, applied: Index) -> bool {
         self.order.first().is_some_and(|(examined, _)| *examined < applied)
     }
@@ -184,8 +185,8 @@ impl KeyValueService {
     ) -> Result<(), ReplicaFault> {
         let after = poll.query.after.unwrap_or_default();
         if !self.log.history().holds(after.position) || first_of(after) <= self.log.kept_after() {
-            // The cursor's log position was lost in a failover or compacted. Start the read anyway, so that the read
-            // returns the error to the client.
+            // The cursor's log position was lost in a failover or compacted. Start the read anyway: the read detects
+            // the problem and returns the error to the client.
             return self.read_changes(node, now, id, poll);
         }
         let first_only = ChangesQuery {

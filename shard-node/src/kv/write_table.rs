@@ -12,7 +12,8 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Acknowledged {
     pub(super) by: Arc<[NodeId]>,
-    /// The time from which the lease must be checked again before the response is sent. `None` if no check is needed.
+    /// If the response is sent at or after this time, the primary must check its lease again first. `None` if no check
+    /// is needed.
     pub(super) recheck_before: Option<Mono>,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct CompleteWrite {
 pub(super) struct Writes {
     /// Commands to propose at the end of this iteration of the event loop.
     pub(super) queue: Vec<Proposal>,
-    /// Arrival time of each request that is not ordered yet.
+    /// Arrival time of each request that has no log position yet.
     pub(super) unordered: HashMap<RequestId, Mono, RandomState>,
     pub(super) ordered: BTreeMap<Index, OrderedWrite>,
     /// The index of each ordered write.

@@ -152,8 +152,8 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            // This arm is not reached in practice. The code above handles blocked and overwritten commands, and entries
-            // without a command are never blocked.
+            // This arm is not reached in practice. A blocked command has already been queued for its lock above, or has
+            // matched the first arm as overwritten. An entry without a command is never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
             ApplyOutcome::Rejected(error) => Err(error.into()),
             ApplyOutcome::Noop => Err(RequestError::Unknown {
@@ -163,8 +163,8 @@ impl KeyValueService {
         self.answer_if_complete(node, now.mono, at.index);
     }
 
-    /// Answers the writes that are acknowledged and applied. Acknowledgements and outcomes arrive in log order, so
-    /// these writes are at the front of the queue.
+    /// Answers the writes that are acknowledged and applied. Acknowledgements and outcomes arrive in log order, so the
+    /// loop can stop at the first incomplete write.
     fn answer_writes(&mut self, node: &mut NodeContext, now: Mono) {
         while let Some(first) = self.writes.first() {
             if !self.answer_if_complete(node, now, first) {

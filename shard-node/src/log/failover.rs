@@ -58,8 +58,8 @@ impl Failover {
         is_first
     }
 
-    /// Updates the phase durations from the core's status. Returns them once, when the new primary becomes ready to
-    /// serve.
+    /// Updates the durations of the failover phases from the core's status. Returns the durations only once, when the
+    /// new primary becomes ready to serve.
     pub(super) fn follow(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
         if status.role != Role::Primary {
             self.awaiting = false;

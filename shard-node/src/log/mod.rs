@@ -53,7 +53,7 @@ pub(crate) enum LogEvent {
         through: Index,
         /// The nodes on which the entries are durable.
         by: Vec<NodeId>,
-        /// From this moment on, the lease must be checked again before the response is sent.
+        /// If the response is sent at or after this time, the service must check the lease again first.
         recheck_before: Option<Mono>,
     },
     /// These proposals may be answered once they are applied, even while earlier proposals must still wait.
@@ -64,8 +64,8 @@ pub(crate) enum LogEvent {
     Read { id: ReadId, answer: Answered },
     /// Entries from this index on were removed before they were applied.
     Truncated { from: Index },
-    /// The state was replaced, so the service must open the state machine again. The log no longer has the entries that
-    /// were not applied.
+    /// The state was replaced, so the service must open the state machine again. The log has discarded its unapplied
+    /// entries.
     StateReplaced {
         /// Position of the last entry in the installed snapshot. `None` means that the state was dropped: it is now
         /// empty, and earlier read permits are invalid.
@@ -80,7 +80,7 @@ pub(crate) struct LogStart {
     pub(crate) data: DataId,
     /// The disk is an older copy of this node's disk.
     pub(crate) reverted: bool,
-    /// The last entry that the stored state has applied.
+    /// Index of the last entry that was applied to the stored state.
     pub(crate) applied: Index,
     pub(crate) fsync: Fsync,
     /// The mode with which the keyspace was created.
@@ -245,7 +245,7 @@ impl ReplicatedLog {
         &self.history
     }
 
-    /// The generation of the current state.
+    /// The generation under which the replica's current state is stored. Installing a snapshot starts a new generation.
     pub(crate) fn generation(&self) -> Generation {
         self.store.generation()
     }

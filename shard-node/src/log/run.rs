@@ -94,8 +94,8 @@ impl ReplicatedLog {
     }
 
     fn write(&mut self, io: &mut NodeIo, id: WriteId, change: &LogChange) -> Result<Option<LogEvent>, ReplicaFault> {
-        // Mark the cached status as outdated if the change can affect it. The hard state holds the epoch, configuration
-        // and data id, which determine the role.
+        // Mark the cached status as outdated if this log change can affect the status. A change of the hard state can,
+        // because its epoch, configuration and data id determine the role.
         self.last_status.is_outdated |= matches!(
             change,
             LogChange::HardState(_) | LogChange::InstallSnapshot { .. } | LogChange::DropState { .. }
@@ -103,7 +103,8 @@ impl ReplicatedLog {
         let event = self.note(io, change);
         self.store.change(&mut io.store, change)?;
         let needed = match change {
-            // Always synced: if a crash erased the record of a loss, the loss would never be reported.
+            // Always fsync records of lost writes, whatever the fsync policy. If a crash erased such a record, the loss
+            // would never be reported.
             LogChange::OpenCertificate { .. }
             | LogChange::Diverged(_)
             | LogChange::EmptyEpoch { .. }

@@ -1,7 +1,7 @@
 //! Snapshots that this replica sends.
 //!
-//! A snapshot contains the state at the index that was applied when the transfer began. The receiver asks for one part
-//! at a time.
+//! A snapshot contains the state at the sender's applied index at the start of the transfer. The receiver asks for one
+//! part at a time.
 
 use super::{NodeIo, ReplicaFault};
 use crate::event::Observation;

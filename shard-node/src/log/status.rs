@@ -1,4 +1,4 @@
-//! The core's status: a cached copy for the service, and the observations that status changes produce.
+//! Caches the replication core's status for the service, and reports changes of that status as [`Observation`]s.
 
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
@@ -44,7 +44,8 @@ impl CoreStatus {
         }
     }
 
-    /// The number of voters that answer and the number needed for a majority. None if a majority answers.
+    /// If this replica cannot reach a majority, returns the number of voters that answer and the number needed for a
+    /// majority. Otherwise returns `None`.
     pub(crate) fn lost_majority(&self) -> Option<(u32, u32)> {
         let (voters, missing) = (self.in_sync.len(), self.missing_voters.len());
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);

@@ -1,7 +1,7 @@
 //! Prometheus metrics of a node. Each node has its own registry. The effect runner and [`refresh`] update it.
 //!
-//! Labels are keyspaces, groups on this node, and peers. Their number grows with the cluster, but not with clients or
-//! keys.
+//! Labels are keyspaces, groups on this node, and peers. The number of label values grows with the cluster, but not
+//! with the number of clients or keys.
 
 mod placement;
 mod refresh;
@@ -170,17 +170,17 @@ impl NodeMetrics {
             )?,
             acknowledged_lost: make.counter(
                 "acknowledged_lost_entries_total",
-                "Diverged entries that were acknowledged, or may have been.",
+                "Log entries that were lost in a failover and were, or may have been, acknowledged to a client.",
                 by_keyspace,
             )?,
             snapshots: make.counter(
                 "snapshots_total",
-                "Replica snapshots sent and installed.",
+                "Replica snapshots that this node started to send (sent) or finished installing (installed).",
                 &["keyspace", "direction"],
             )?,
             rebuilds: make.counter(
                 "rebuilds_total",
-                "Replicas on this node rebuilt from their peers.",
+                "Rebuilds started for replicas on this node. A rebuild copies the data from a peer.",
                 by_keyspace,
             )?,
             applied: make.counter("applied_entries_total", "Log entries applied.", by_keyspace)?,
@@ -196,13 +196,14 @@ impl NodeMetrics {
             )?,
             transactions_aborted: make.counter(
                 "transactions_aborted_total",
-                "Transactions rejected by participants or aborted by home groups led by this node, by cause.",
+                "Transactions rejected by a participant or aborted by a home group, by cause. Covers groups led by \
+                 this node.",
                 &["keyspace", "cause"],
             )?,
             in_doubt_time: make.histogram(
                 "transaction_in_doubt_seconds",
-                "Time from prepare to resolve. The by label is coordinator, or participant if the group had to \
-                 look up the outcome.",
+                "Time from prepare to resolve. The label `by` is `participant` if the group had to look up the \
+                 outcome, otherwise `coordinator`.",
                 &["keyspace", "by"],
                 PHASE_BUCKETS,
             )?,
@@ -307,12 +308,12 @@ impl NodeMetrics {
             )?,
             lag_entries: make.gauge(
                 "replication_lag_entries",
-                "Maximum replication lag of a peer's replicas, in log entries.",
+                "Current replication lag in log entries: the maximum over the peer's replicas in the keyspace.",
                 &["keyspace", "peer"],
             )?,
             lag_seconds: metrics.float_gauge(
                 "fulcrum_shard_node_replication_lag_seconds",
-                "Longest time that a peer's replica has lagged behind the commit index.",
+                "Current replication lag in seconds: the maximum over the peer's replicas in the keyspace.",
                 &["keyspace", "peer"],
             )?,
             commit_waits: make.counter(
@@ -329,12 +330,12 @@ impl NodeMetrics {
                 .with_label_values::<&str>(&[]),
             keys: make.gauge(
                 "keys",
-                "Keys with a value in each replica on this node. Expired values count until they are removed.",
+                "Number of keys, per replica on this node. Expired keys count until they are removed.",
                 by_group,
             )?,
             data_bytes: make.gauge(
                 "data_bytes",
-                "Uncompressed bytes of keys and values in each replica on this node, without storage overhead.",
+                "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
                 by_group,
             )?,
             disk_free: make.gauge(
@@ -351,7 +352,7 @@ impl NodeMetrics {
                 )?
                 .with_label_values::<&str>(&[]),
             watching: make
-                .gauge("watch_steps_waiting", "Watch long polls waiting for a change.", &[])?
+                .gauge("watch_steps_waiting", "Polls of watches that wait for a change.", &[])?
                 .with_label_values(&[] as &[&str]),
             backup_snapshots: make
                 .gauge(

@@ -27,7 +27,7 @@ impl PlacementMetrics {
             active: gauge("active", "1 on the node where placement is active, otherwise 0.")?,
             under_replicated: gauge(
                 "under_replicated_groups",
-                "Groups with fewer live in-sync replicas than their keyspace requires.",
+                "Groups with fewer live in-sync replicas than the replication factor of their keyspace.",
             )?,
             rebuilds: gauge("rebuilds_running", "Replicas that are being built to replace others.")?,
             draining: gauge("draining_nodes", "Draining nodes that still hold replicas.")?,
@@ -42,7 +42,8 @@ impl PlacementMetrics {
             )?,
             changes: counter(
                 "changes_total",
-                "Changes by placement: rebuild, remove, release, hand_over.",
+                "Changes that placement made, by kind: rebuild (add a replica), remove (remove a replica), \
+                 release (let a node delete the data of a removed replica) or hand_over (move a primary).",
                 &["change"],
             )?,
         })

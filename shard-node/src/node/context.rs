@@ -27,7 +27,7 @@ pub(crate) struct NodeContext {
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
     own_proposals: u64,
-    /// How many bytes of decoded records each replica may cache.
+    /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
 }
 

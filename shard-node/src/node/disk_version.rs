@@ -1,9 +1,9 @@
 //! Detects, by the [disk version](crate::storage::disk_version), that the node started on an older copy of its disk.
 //!
-//! Before the first cluster map, the node receives the version that the metadata store has. If the version on disk is
-//! lower, every replica takes a new data id when it is opened (rule 5). Afterwards the node increments the version, at
-//! most every [`EVERY`] and only if something was written. The journal records the new data ids before the increment,
-//! so a crash cannot keep the increment and lose the ids.
+//! Before it receives the first cluster map, the node receives the disk version recorded in the metadata store. If the
+//! version on disk is lower, every replica takes a new data id when it is opened (rule 5). Afterwards the node
+//! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
+//! ids before the increment, so a crash cannot keep the increment and lose the ids.
 //!
 //! The version cannot detect a disk copy made after the last increment. Peers detect such a copy if at least one of
 //! them is reachable (`shard-node/replication/src/ordered/reverted.rs`).
@@ -14,7 +14,8 @@ use crate::storage::{BatchId, Durability, StorageError, disk_version, put_disk_v
 use fulcrum_types::Mono;
 use std::time::Duration;
 
-/// Minimum time between two increments. The version detects every disk copy that is older than this.
+/// Minimum time between two increments of the disk version. The disk version detects every disk copy that is older than
+/// this interval, unless nothing was written since the copy was made.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// The disk version of a running node.
@@ -26,7 +27,8 @@ pub(super) struct DiskVersion {
     /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
     /// store.
     next: Option<Mono>,
-    /// The increment in flight, and the batch that makes it durable.
+    /// The storage batch that contains the latest increment, and the new disk version. `None` once that batch is
+    /// durable.
     pending: Option<(BatchId, u64)>,
     /// The batch of the last increment.
     last: BatchId,

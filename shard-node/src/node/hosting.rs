@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Node {
-    /// Adopts a newer cluster map. Starts the replicas that the map places here. Removes the replicas that definitely
-    /// belong elsewhere, and deletes their data.
+    /// Adopts a newer cluster map. Starts the replicas that the map places on this node. Removes the replicas that
+    /// definitely belong on other nodes, and deletes their data.
     pub(super) fn adopt_map(&mut self, now: Now, map: Arc<ClusterMap>) {
         if self.context.map.is_some() && map.version() <= self.context.map_version() {
             return;

@@ -29,11 +29,12 @@ use fulcrum_types::{Epoch, GroupId, Member, Now};
 /// Where a replica belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Belonging {
-    /// On this node. This is also assumed if the cluster map may be outdated.
+    /// The replica belongs on this node. The node also assumes this if its cluster map may be outdated.
     Here,
-    /// Elsewhere, but the group still needs this replica, either to report lost writes or as a voter.
+    /// The replica does not belong on this node, but its group still needs it, either to report lost writes or as a
+    /// voter.
     Retained,
-    /// Elsewhere. Its data may be deleted.
+    /// The replica does not belong on this node, and its data may be deleted.
     Elsewhere,
 }
 
@@ -56,8 +57,8 @@ impl Node {
             return Belonging::Elsewhere;
         };
         let initial = keyspace.initial_mode();
-        // If this replica missed a mode change, the group may have switched to `async` just before this replica failed
-        // as primary. The replica may then have lost writes to report.
+        // A replica that missed a mode change may have lost writes to report: its group may have switched to `async`
+        // just before the replica failed as primary.
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         // This replica may not know yet that its group has changed to `raft` or `paxos`.
@@ -103,7 +104,7 @@ impl Node {
         }
     }
 
-    /// Begins to delete data on disk that belongs to groups without a replica here.
+    /// Begins to delete the data on disk of groups that have no replica on this node.
     pub(super) fn leave_orphans(&mut self, now: Now, map: &ClusterMap) {
         for group in self.found.clone() {
             match (self.belonging(map, group), map.keyspace_of(group)) {

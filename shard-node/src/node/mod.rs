@@ -175,8 +175,9 @@ impl Node {
         }
     }
 
-    /// Sends the responses that are ready, without waiting for the end of the iteration. Appends the outputs so far to
-    /// `out`. The caller must read `now` after the last [`Node::handle`], and must still call [`Node::end_iteration`].
+    /// Sends the responses that are ready, without waiting for the end of the iteration. Appends all pending outputs to
+    /// `out`. The caller must read `now` from the clock after the last [`Node::handle`], and must still call
+    /// [`Node::end_iteration`].
     pub fn release(&mut self, now: Now, out: &mut Vec<Output>) {
         if self.fatal.is_none() {
             self.each(now, |replica, node| replica.release(node, now));
@@ -215,7 +216,8 @@ impl Node {
     /// Closes the store cleanly. Everything staged becomes durable, and the next start trusts the data.
     pub fn close(self) -> Result<(), StorageError> {
         match self.fatal {
-            // After a storage fault the data on disk may be incomplete, so the next start must not trust it.
+            // Do not mark the store as clean. After a storage fault the data on disk may be incomplete, so the next
+            // start must not trust it.
             Some(_) => Ok(()),
             None => self.context.io.store.close(),
         }
@@ -274,7 +276,8 @@ impl Node {
         }
     }
 
-    /// Answers requests that have passed their deadline. Writes that were ordered may still be applied.
+    /// Fails the requests that have passed their deadline. A write that is already in the log gets an unknown outcome,
+    /// because it may still be applied.
     fn expire(&mut self, now: Now) {
         while let Some((id, group)) = self.context.requests.expired(now.mono) {
             let replica = self.replicas.get_mut(&group);
@@ -347,7 +350,7 @@ impl Node {
         }
     }
 
-    /// Stops serving after a storage fault: answers all requests and acknowledges nothing more.
+    /// Stops serving after a storage fault: fails all pending requests and acknowledges nothing more.
     fn die(&mut self, reason: String) {
         if self.fatal.is_some() {
             return;

@@ -1,8 +1,8 @@
 //! Whether the node is ready, for `/readyz`.
 //!
 //! A ready node has caught up in every group that the cluster map places on it. A rolling restart that waits until all
-//! nodes are ready therefore never takes down a second replica of a group. Only this node's replicas count. A peer's
-//! failure makes this node unready only while a group that the peer led has no new primary.
+//! nodes are ready therefore never takes down two replicas of a group at once. Readiness depends only on this node's
+//! replicas. A peer's failure makes this node unready only while a group that the peer led has no new primary.
 //!
 //! The node uses only what it has learned since its start. It does not ask the metadata store, so it stays ready while
 //! the store is down.

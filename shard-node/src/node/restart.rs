@@ -84,7 +84,8 @@ impl Opener<'_> {
         if (trusted && !self.reverted) || node.io.bugs.has(Bug::KeepDataId) {
             return known;
         }
-        // If the disk is an older copy, the core causes the `NewData` observation later, so do not emit it here.
+        // If the disk is an older copy, the core reports that later through its hard state, and the log then emits
+        // `NewData`. Do not emit it twice.
         if !self.reverted {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });

@@ -14,7 +14,7 @@ pub struct NodeSettings {
     pub waiting_max: usize,
     /// Maximum number of bytes that are staged but not yet durable. The node rejects further writes with `Overloaded`.
     pub staged_bytes_max: usize,
-    /// How many bytes of decoded records the node caches. Its replicas share them equally.
+    /// How many bytes of hot records the node caches. Its replicas share them equally.
     pub cache_bytes: usize,
     /// Interval between syncs of keyspaces with `fsync = interval`.
     pub sync_interval: Duration,
@@ -37,7 +37,7 @@ pub struct NodeSettings {
     pub in_doubt_timeout: Duration,
     /// Maximum time before a participant asks the home group for the decision, even if coordinator heartbeats arrive.
     pub in_doubt_max: Duration,
-    /// Minimum time between two failovers of a group. The pause doubles while failovers occur in quick succession. It
+    /// Minimum pause between two failovers of a group. The pause doubles while failovers occur in quick succession. It
     /// does not apply if the primary's node has lost its node lease.
     pub failover_pause: Duration,
     /// Upper limit of the pause between two failovers.

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The cluster map and deadline used to convert a request. The conversion checks the limits of the whole request. The
-/// node checks the limits of each group's part.
+/// The cluster map and deadline needed to convert a public API request into group requests. The conversion checks the
+/// limits of the whole request. The node checks the limits of each group's part.
 pub(super) struct Frame {
     pub(super) map: Arc<ClusterMap>,
     pub(super) deadline: Duration,
@@ -31,8 +31,8 @@ impl Frame {
             .ok_or_else(unknown)
     }
 
-    /// Rejects a session that has seen a newer cluster map. With this node's older map, the request could reach a group
-    /// that no longer owns the key.
+    /// Rejects a session token that names a cluster map newer than this node's. With the node's older map, the request
+    /// could reach a group that no longer owns the key.
     fn session(&self, token: Option<v1::SessionToken>) -> Result<Option<SessionToken>, RequestError> {
         let token: Option<SessionToken> = token.map(Into::into);
         match &token {
@@ -181,7 +181,7 @@ pub(super) struct Part {
     pub(super) request: GroupRequest,
 }
 
-/// Splits items by group. Each item keeps its position.
+/// Splits the items of a batch by group, and records each item's position in the batch.
 fn split<T>(items: Vec<T>, group_of: impl Fn(&T) -> GroupId) -> BTreeMap<GroupId, (Vec<usize>, Vec<T>)> {
     let mut parts: BTreeMap<GroupId, (Vec<usize>, Vec<T>)> = BTreeMap::new();
     for (at, item) in items.into_iter().enumerate() {

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 /// answer and have no valid lease.
 ///
 /// The group must be unable to elect a primary: all members of the in-sync set are dead or have lost their data. In
-/// `raft` and `paxos`, the loss of half the voters is enough. Every other live replica must have reported its log, and
-/// no such log may be longer than that of `replica`.
+/// `raft` and `paxos`, the loss of half the voters is enough. Every other live replica must have reported its log
+/// position, and none of these logs may be longer than the log of `replica`.
 pub(super) fn may_force(
     group: GroupId,
     mode: Mode,
@@ -68,8 +68,8 @@ pub(super) fn may_force(
         .filter(|p| reach(p.last) > reach(replica.last))
     {
         Some(ahead) => Err(format!(
-            "{group} was not started: {node} has a longer log (ends at {}, here {}); run `fulcrum failover force {group} {node} \
-             --accept-loss`",
+            "{group} was not started: {node} has a longer log (it ends at {}, the requested node's log at {}); run \
+             `fulcrum failover force {group} {node} --accept-loss`",
             ahead.last,
             replica.last,
             node = ahead.member.node
@@ -170,7 +170,10 @@ mod tests {
     fn a_group_starts_by_force_from_the_living_replica_that_holds_most() {
         let status = learner(vec![member(1, 1)], 12);
         let refused = error_of(&status, &[1]).unwrap();
-        assert!(refused.contains("ends at 12@e1, here 10@e1"), "{refused}");
+        assert!(
+            refused.contains("ends at 12@e1, the requested node's log at 10@e1"),
+            "{refused}"
+        );
         assert!(
             refused.contains("`fulcrum failover force g1 n2 --accept-loss`"),
             "{refused}"

@@ -27,7 +27,8 @@ pub(crate) struct KvService {
 }
 
 impl KvService {
-    /// Handles a unary call. `ask` converts its request for the group, and `answer` converts the response.
+    /// Handles a unary call. `ask` converts the public request into a group request, and `answer` converts the group's
+    /// response.
     async fn call<In: Needs, Out>(
         &self,
         request: Request<In>,
@@ -171,8 +172,9 @@ impl v1::kv_server::Kv for KvService {
         &self,
         _: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        // Use the newest replicated time as the issue time, because groups measure the age of a client id in replicated
-        // time. After a clock correction, the wall clock can be far behind it.
+        // Use the highest replicated time of this node's groups as the client id's issue time, because groups measure
+        // the age of a client id in replicated time. After a clock correction, the wall clock can be far behind
+        // replicated time.
         let times = self.context.inquire(Inquiry::GroupTimes).await?;
         let issued_at_ms = times.map_or_else(|| self.context.clock.now().wall_ms, |(_, newest_ms)| newest_ms);
         Ok(Response::new(v1::OpenSessionResponse {
@@ -283,7 +285,8 @@ mod tests {
     use std::time::Duration;
     use tokio::sync::watch;
 
-    /// Creates a message with `count` empty operations. Each takes two bytes, but its response takes about a hundred.
+    /// Creates a message with `count` empty operations. Each operation takes 2 bytes, but its response takes about 100
+    /// bytes.
     fn empty(count: usize) -> PipelineRequest {
         std::iter::repeat_n(v1::PipelineOp::default(), count).collect()
     }

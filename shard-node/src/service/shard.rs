@@ -31,8 +31,8 @@ pub(crate) struct ShardService {
 impl ServiceContext {
     /// Submits one request of a router. Its response goes to the outbox.
     ///
-    /// If the stream has too many outstanding requests, the request fails at once. Pausing the stream instead would
-    /// also delay its requests to other groups.
+    /// If the stream has too many outstanding requests, the request fails at once with `Overloaded`. The node does not
+    /// pause the stream, because that would also delay the router's requests to other groups.
     fn exchange(&self, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
         let (id, passthrough) = (wire.id, wire.passthrough);
         let trace = trace::from_wire(&wire.trace);

@@ -1,7 +1,7 @@
 //! The record of the last log entry applied to a group's state.
 //!
-//! The storage layer compares this record's position with those of logs and snapshots. The state machine writes the
-//! record and adds the data size at its end.
+//! The storage layer compares this record's log position with the positions of logs and snapshots. The state machine
+//! writes the record and appends the data size to it.
 
 use super::backend::{Reader, Space};
 use super::error::StorageError;

@@ -4,6 +4,7 @@ use super::batch::Batch;
 use super::error::StorageError;
 use super::reclaim::Discarded;
 use bytes::Bytes;
+use fulcrum_types::GroupId;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ impl Space {
     /// All spaces.
     pub const ALL: [Space; 4] = [Space::Meta, Space::Log, Space::State, Space::Certificates];
 
-    /// Name on disk.
+    /// Returns the name of this space on disk.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -50,7 +51,7 @@ pub enum Durability {
     Synced,
 }
 
-/// Id of a batch. Batches become durable in this order.
+/// Id of a batch. Batches become durable in the order of their ids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(pub u64);
 
@@ -95,24 +96,23 @@ pub trait Backend: Reader + Send {
     /// reports it as done.
     fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool);
 
-    /// Returns a view that later batches do not change.
-    fn snapshot(&self) -> Box<dyn Reader + Send>;
+    /// Starts or ends background work. The store calls this in every iteration in which no batch is in flight.
+    fn maintain(&mut self) {}
+
+    /// Returns a read view that later batches do not change. If `group` is set, the caller may read only that group's
+    /// records.
+    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send>;
 
     /// Starts to free the disk space of a range of unused records.
     ///
-    /// The caller must stop reading the range, wait for [`Discarded::is_done`], and then delete the range. Until then,
-    /// previously deleted records can reappear.
+    /// The caller must stop reading the range, wait for [`Discarded::is_done`], and then delete the range. Until the
+    /// range is deleted, records that were deleted from it earlier can reappear.
     fn discard(&self, _space: Space, _start: Bytes, _end: Bytes) -> Discarded {
         Discarded::at_once()
     }
 
     /// Frees the disk space of deleted records soon. Call it after deleting many records.
-    fn compact(&self) {}
-
-    /// Returns the key of a marker record that lets the backend free disk space, or `None` if the backend needs no
-    /// marker. The store must write the marker to each space after it removes a group. The key consists of fewer than 8
-    /// zero bytes.
-    fn removal_marker(&self) -> Option<Bytes>;
+    fn compact(&mut self) {}
 
     /// Syncs everything submitted and closes the backend cleanly. The next open then reports a clean store.
     fn close(self: Box<Self>) -> Result<(), StorageError>;

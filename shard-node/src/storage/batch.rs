@@ -1,14 +1,13 @@
 //! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
 //! durable.
 
-use super::backend::{RangeIter, Space};
+use super::backend::{RangeIter, Reader, Space};
+use super::changes::{Changes, group_of};
 use super::error::StorageError;
 use bytes::Bytes;
 use fulcrum_types::GroupId;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::iter::Peekable;
-use std::ops::Bound;
 
 /// Changes by key: a new value, or `None` for a removal. The last change of a key wins.
 #[derive(Clone, Debug, Default)]
@@ -23,92 +22,41 @@ struct GroupChanges {
     bytes: usize,
 }
 
-/// The changes of one group in one space.
-#[derive(Clone, Debug, Default)]
-struct Changes {
-    by_key: BTreeMap<Bytes, Change>,
-    bytes: usize,
-}
-
-/// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
-fn start_of(key: &[u8]) -> u64 {
-    let mut start = [0; 8];
-    let length = key.len().min(8);
-    start[..length].copy_from_slice(&key[..length]);
-    u64::from_be_bytes(start)
-}
-
 impl GroupChanges {
-    fn set(&mut self, key: Bytes, value: Option<Bytes>, fresh: bool) {
-        let part = self.by_start.entry(start_of(&key)).or_default();
-        self.bytes -= part.bytes;
-        part.set(key, value, fresh);
-        self.bytes += part.bytes;
-    }
-
-    fn change(&self, key: &[u8]) -> Option<&Change> {
-        self.by_start.get(&start_of(key))?.by_key.get(key)
+    /// Changes the partition of a group.
+    fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
+        let part = self.by_start.entry(group).or_default();
+        self.bytes -= part.bytes();
+        update(part);
+        self.bytes += part.bytes();
     }
 
     fn take(&mut self, start: u64) -> Option<Changes> {
         let part = self.by_start.remove(&start)?;
-        self.bytes -= part.bytes;
+        self.bytes -= part.bytes();
         Some(part)
     }
 
-    fn all(&self) -> impl Iterator<Item = (&Bytes, &Change)> {
-        self.by_start.values().flat_map(|part| &part.by_key)
-    }
-
     fn len(&self) -> usize {
-        self.by_start.values().map(|part| part.by_key.len()).sum()
-    }
-}
-
-#[derive(Clone, Debug)]
-struct Change {
-    value: Option<Bytes>,
-    /// Whether the key is absent from all older batches and from the backend. Removing such a key before this batch is
-    /// written drops the change and leaves no tombstone.
-    fresh: bool,
-}
-
-impl Changes {
-    fn set(&mut self, key: Bytes, value: Option<Bytes>, fresh: bool) {
-        self.bytes += value.as_ref().map_or(0, Bytes::len);
-        match self.by_key.entry(key) {
-            Entry::Vacant(new) => {
-                self.bytes += new.key().len();
-                new.insert(Change { value, fresh });
-            }
-            Entry::Occupied(mut known) => {
-                self.bytes -= known.get().value.as_ref().map_or(0, Bytes::len);
-                if known.get().fresh && value.is_none() {
-                    self.bytes -= known.key().len();
-                    known.remove();
-                } else {
-                    known.get_mut().value = value;
-                }
-            }
-        }
+        self.by_start.values().map(Changes::len).sum()
     }
 }
 
 impl Batch {
     /// Adds a change.
     pub fn set(&mut self, space: Space, key: Bytes, value: Option<Bytes>) {
-        self.spaces[space as usize].set(key, value, false);
+        self.spaces[space as usize].update(group_of(&key), |part| part.set(&key, value, false));
     }
 
     /// Adds a key that exists neither in an older batch nor in the backend.
     pub fn set_new(&mut self, space: Space, key: Bytes, value: Bytes) {
-        self.spaces[space as usize].set(key, Some(value), true);
+        self.spaces[space as usize].update(group_of(&key), |part| part.set(&key, Some(value), true));
     }
 
     /// Returns the change of a key, if there is one.
     #[must_use]
-    pub fn change(&self, space: Space, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.spaces[space as usize].change(key).map(|change| &change.value)
+    pub fn change(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        self.spaces[space as usize].by_start.get(&group_of(key))?.get(key)
     }
 
     /// Moves all changes except those of [`Space::State`] into a new batch. Only state changes can be deferred.
@@ -128,7 +76,7 @@ impl Batch {
             return;
         };
         let state = &mut self.spaces[Space::State as usize];
-        state.bytes += part.bytes;
+        state.bytes += part.bytes();
         let before = state.by_start.insert(group.0, part);
         debug_assert!(before.is_none(), "the batch already contains changes for this group");
     }
@@ -139,7 +87,7 @@ impl Batch {
         let part = |parts: &GroupChanges| {
             let part = parts.by_start.get(&group.0).cloned();
             GroupChanges {
-                bytes: part.as_ref().map_or(0, |part| part.bytes),
+                bytes: part.as_ref().map_or(0, Changes::bytes),
                 by_start: part.map(|part| (group.0, part)).into_iter().collect(),
             }
         };
@@ -152,7 +100,7 @@ impl Batch {
     #[must_use]
     pub fn largest_state(&self) -> Option<GroupId> {
         let parts = &self.spaces[Space::State as usize].by_start;
-        let largest = parts.iter().max_by_key(|(_, part)| part.bytes);
+        let largest = parts.iter().max_by_key(|(_, part)| part.bytes());
         largest.map(|(start, _)| GroupId(*start))
     }
 
@@ -174,6 +122,12 @@ impl Batch {
         self.spaces.iter().map(|parts| parts.bytes).sum()
     }
 
+    /// Estimated size in memory or in the journal, in bytes. It includes the overhead of each change.
+    pub(super) fn footprint(&self) -> u64 {
+        const OVERHEAD_BYTES: usize = 48;
+        (self.bytes() + OVERHEAD_BYTES * (self.len() + 1)) as u64
+    }
+
     /// Size of keys and values in one space, in bytes.
     #[must_use]
     pub fn bytes_in(&self, space: Space) -> usize {
@@ -181,31 +135,38 @@ impl Batch {
     }
 
     /// Returns all changes, ordered by space and key.
-    pub fn changes(&self) -> impl Iterator<Item = (Space, &Bytes, &Option<Bytes>)> {
-        Space::ALL.into_iter().flat_map(|space| {
-            let changes = self.spaces[space as usize].all();
-            changes.map(move |(key, change)| (space, key, &change.value))
-        })
+    pub fn changes(&self) -> impl Iterator<Item = (Space, Vec<u8>, Option<&[u8]>)> {
+        let changes = |space| self.changes_in(space).map(move |(key, value)| (space, key, value));
+        Space::ALL.into_iter().flat_map(changes)
+    }
+
+    /// Returns the changes of one space in key order.
+    pub(super) fn changes_in(&self, space: Space) -> impl Iterator<Item = (Vec<u8>, Option<&[u8]>)> {
+        let parts = self.spaces[space as usize].by_start.iter();
+        parts.flat_map(|(group, part)| part.all(*group))
+    }
+
+    /// Merges the changes of the next batch, `later`, into this batch.
+    pub(super) fn absorb(&mut self, later: Batch) {
+        for (ours, theirs) in self.spaces.iter_mut().zip(later.spaces) {
+            for (start, part) in theirs.by_start {
+                ours.update(start, |ours| ours.absorb(part));
+            }
+        }
     }
 
     /// Returns the changes of a range. An empty `end` means no end.
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> Range<'a> {
-        let (lower, upper) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        let last = if end.is_empty() { u64::MAX } else { start_of(end) };
-        let first = start_of(start);
-        // The map panics if the end lies before the start. Treat such a range as empty.
-        let parts = self.spaces[space as usize].by_start.range(first..=last.max(first));
-        Box::new(parts.flat_map(move |(_, part)| {
-            let upper = match &upper[..] {
-                [] => Bound::Unbounded,
-                end => Bound::Excluded(end.max(&lower)),
-            };
-            part.by_key.range::<[u8], _>((Bound::Included(&lower[..]), upper))
-        }))
+        // `BTreeMap::range` panics if the end lies before the start. Treat such a range as empty.
+        let end = if end.is_empty() { end } else { end.max(start) };
+        let last = if end.is_empty() { u64::MAX } else { group_of(end) };
+        let parts = self.spaces[space as usize].by_start.range(group_of(start)..=last);
+        let (start, end) = (start.to_vec(), end.to_vec());
+        Box::new(parts.flat_map(move |(group, part)| part.range(*group, &start, &end)))
     }
 
     /// Returns the records of `below` with this batch's changes applied.
-    pub(super) fn over<'a>(&'a self, space: Space, start: &[u8], end: &[u8], below: RangeIter<'a>) -> RangeIter<'a> {
+    fn over<'a>(&'a self, space: Space, start: &[u8], end: &[u8], below: RangeIter<'a>) -> RangeIter<'a> {
         let mut changes = self.range(space, start, end).peekable();
         if changes.peek().is_none() {
             return below;
@@ -217,7 +178,34 @@ impl Batch {
     }
 }
 
-type Range<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Change)> + 'a>;
+/// Reads a key from the newest batch that changes it, or from `below` if no batch does. `batches` must be ordered
+/// newest first.
+pub(super) fn get_through<'a, R: Reader + ?Sized>(
+    mut batches: impl Iterator<Item = &'a Batch>,
+    below: &R,
+    space: Space,
+    key: &[u8],
+) -> Result<Option<Bytes>, StorageError> {
+    match batches.find_map(|batch| batch.change(space, key)) {
+        Some(change) => Ok(change),
+        None => below.get(space, key),
+    }
+}
+
+/// Returns the records of `below` with the changes of `batches` applied. `batches` must be ordered newest first.
+pub(super) fn range_through<'a, R: Reader + ?Sized>(
+    batches: impl DoubleEndedIterator<Item = &'a Batch>,
+    below: &'a R,
+    space: Space,
+    start: &[u8],
+    end: &[u8],
+) -> RangeIter<'a> {
+    batches.rfold(below.range(space, start, end), |records, batch| {
+        batch.over(space, start, end, records)
+    })
+}
+
+type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
 
 struct Merge<'a> {
     changes: Peekable<Range<'a>>,
@@ -235,16 +223,14 @@ impl Iterator for Merge<'_> {
             match self.below.peek() {
                 Some(Err(_)) => return self.below.next(),
                 Some(Ok((key, _))) if key < changed => return self.below.next(),
-                Some(Ok((key, _))) if key == *changed => {
+                Some(Ok((key, _))) if key == changed => {
                     self.below.next();
                 }
                 _ => {}
             }
             // A removal yields no record. The code above has already skipped the removed record in `below`.
-            if let Some((key, change)) = self.changes.next()
-                && let Some(value) = &change.value
-            {
-                return Some(Ok((key.clone(), value.clone())));
+            if let Some((key, Some(value))) = self.changes.next() {
+                return Some(Ok((key, value)));
             }
         }
     }

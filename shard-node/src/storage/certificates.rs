@@ -5,8 +5,8 @@
 //! them.
 //!
 //! A node stores two more records next to the certificate. One marks the certificate's epoch as empty, which means that
-//! no write was acknowledged in it. The other lists the epochs that this node never led, up to the certificate's epoch.
-//! [`fulcrum_types::LossReports`] explains their use.
+//! no write was acknowledged in it. The other lists a range of epochs that this node never led. This range ends at the
+//! certificate's epoch. [`fulcrum_types::LossReports`] explains the use of both records.
 //!
 //! Compactions and snapshots do not touch these records. They are deleted only with the group.
 
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 const OPENING: u64 = 0;
 /// Record number of [`EpochNeverLed`], after all diverged entries.
 const NEVER_LED: u64 = u64::MAX - 1;
-/// Record number of the marker for an empty epoch, which acknowledged nothing.
+/// Record number of the marker for an empty epoch: an epoch in which no write was acknowledged.
 const EMPTY: u64 = u64::MAX;
 
 /// What this node knows about the losses of one failover.

@@ -64,7 +64,7 @@ pub(super) fn encode_hard_state(state: &HardState) -> Bytes {
         put_configuration(buffer, &state.configuration);
         put_epoch_starts(buffer, &state.epoch_starts);
         put_varint(buffer, state.reverted_from.0);
-        // `sync` and `async` groups omit the vote, so that earlier releases can read their records.
+        // The hard state of `sync` and `async` groups omits the vote, so that earlier releases can still read it.
         if let Some((epoch, candidate)) = state.voted {
             put_varint(buffer, epoch.0);
             put_varint(buffer, candidate.0);

@@ -1,26 +1,25 @@
 //! The data directory: its owner, its lock, and whether it was closed cleanly. It contains:
 //!
-//! - `identity`: format, cluster and node as text. It is checked before the engine opens.
+//! - `identity`: format, cluster, node and a random tag as text. It is checked before the engine opens.
 //! - `lock`: locked while the directory is in use.
 //! - `clean`: exists only after a clean shutdown. Without it, acknowledged writes may be missing if `fsync` is not
 //!   `always`.
+//! - `journal-0`, `journal-1`: the [journal](super::journal).
 //! - `synced`: the [watermark](super::watermark).
-//! - `store`: the files of the storage engine.
+//! - `checkpoint`: the last finished [checkpoint](super::checkpoint).
+//! - `store`: the tables, in one folder per space.
 
+use super::backend::Space;
 use super::error::StorageError;
-use fulcrum_common::durable_file;
+use fulcrum_common::{durable_file, entropy};
 use fulcrum_types::NodeId;
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 5;
-
-/// Free space that the engine needs to continue, in bytes.
-const PROBE_BYTES: usize = 4 * 1024 * 1024;
+pub(super) const FORMAT: u64 = 6;
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,9 +55,9 @@ impl Directory {
             Err(TryLockError::WouldBlock) => return Err(StorageError::Locked { path: shown(path) }),
             Err(TryLockError::Error(e)) => return Err(failed(e)),
         }
-        let directory = Directory {
+        let mut directory = Directory {
             path: path.to_owned(),
-            tag: xxh3_64_with_seed(owner.cluster.as_bytes(), owner.node.0),
+            tag: entropy::random_u64(),
             _lock: lock,
         };
         let fresh = directory.check_identity(owner)?;
@@ -71,13 +70,17 @@ impl Directory {
         self.path.join("store")
     }
 
+    /// Returns the folder with the tables of a space.
+    pub(super) fn tree(&self, space: Space) -> PathBuf {
+        self.engine().join(space.name())
+    }
+
     /// Returns the path of a file in the data directory.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Returns a hash of the cluster id and node id. Records tagged with a different hash belong to another store and
-    /// are rejected.
+    /// A random number that identifies this store. Checksums include it, so records of another store are rejected.
     pub(super) fn tag(&self) -> u64 {
         self.tag
     }
@@ -99,26 +102,18 @@ impl Directory {
         io_error(&self.path, error)
     }
 
-    /// Whether the device lacks the space that the engine needs. Tests it by writing a file.
-    pub(super) fn is_full(&self) -> bool {
-        let probe = self.file("probe");
-        let written = File::create(&probe).and_then(|mut file| {
-            file.write_all(&vec![1; PROBE_BYTES])?;
-            file.sync_all()
-        });
-        let _ = fs::remove_file(&probe);
-        written.is_err_and(|e| is_full(&e))
-    }
-
     /// Marks the directory as closed cleanly.
     pub(super) fn mark_clean(&self) -> Result<(), StorageError> {
         self.write_file("clean", &[]).map_err(|e| self.io_error(e))
     }
 
     /// Checks the owner of the directory. Returns true if the directory was empty and now belongs to this node.
-    fn check_identity(&self, wanted: &DataDirectoryOwner) -> Result<bool, StorageError> {
+    fn check_identity(&mut self, wanted: &DataDirectoryOwner) -> Result<bool, StorageError> {
         match fs::read_to_string(self.path.join("identity")) {
-            Ok(text) => self.compare(&text, wanted).map(|()| false),
+            Ok(text) => {
+                self.tag = self.compare(&text, wanted)?;
+                Ok(false)
+            }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 if self.engine().exists() {
                     return Err(self.damaged("the file is missing"));
@@ -126,7 +121,8 @@ impl Directory {
                 if wanted.cluster.lines().count() != 1 {
                     return Err(self.damaged("the cluster id must be a single line"));
                 }
-                let text = format!("format {FORMAT}\ncluster {}\nnode {}\n", wanted.cluster, wanted.node.0);
+                let (cluster, node, tag) = (&wanted.cluster, wanted.node.0, self.tag);
+                let text = format!("format {FORMAT}\ncluster {cluster}\nnode {node}\ntag {tag}\n");
                 self.write_file("identity", text.as_bytes())
                     .map_err(|e| self.io_error(e))?;
                 Ok(true)
@@ -135,7 +131,8 @@ impl Directory {
         }
     }
 
-    fn compare(&self, text: &str, wanted: &DataDirectoryOwner) -> Result<(), StorageError> {
+    /// Checks the text of the identity file, and returns its tag.
+    fn compare(&self, text: &str, wanted: &DataDirectoryOwner) -> Result<u64, StorageError> {
         let path = self.shown();
         let field = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -172,7 +169,7 @@ impl Directory {
                 expected: wanted.node,
             });
         }
-        Ok(())
+        field("tag")?.parse().map_err(|e| self.damaged(e))
     }
 
     fn take_clean_mark(&self) -> io::Result<bool> {
@@ -188,8 +185,15 @@ impl Directory {
         durable_file::replace(&self.path, name, &[content])
     }
 
-    fn sync(&self) -> io::Result<()> {
+    /// Makes the names of new files durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
+    }
+
+    /// Syncs the parent directories, so that the folders of newly created LSM trees are durable.
+    pub(super) fn sync_trees(&self) -> io::Result<()> {
+        File::open(self.engine())?.sync_all()?;
+        self.sync()
     }
 
     fn damaged(&self, reason: impl Display) -> StorageError {

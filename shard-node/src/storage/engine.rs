@@ -1,203 +1,197 @@
-//! Opens, writes and closes the storage engine of a data directory, and converts its errors into messages for
-//! operators.
+//! The sorted tables of a data directory: one LSM tree per space, from the crate `lsm-tree`.
+//!
+//! The trees receive data only from checkpoints, as finished tables. Their memtables stay empty.
 
-use super::backend::{BatchDone, BatchId, Notifier, Space};
+use super::backend::{RangeIter, Reader, Space};
 use super::batch::Batch;
+use super::checkpoint::Checkpoint;
 use super::directory::{Directory, is_full};
+use super::disk::DiskOptions;
 use super::error::StorageError;
-use super::journal::{self, MARK_KEY, Mark};
-use super::layout;
-use super::watermark::Watermark;
+use crate::disk::DiskSpace;
 use bytes::Bytes;
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
-use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_common::open_files;
+use lsm_tree::compaction::Leveled;
+use lsm_tree::config::CompressionPolicy;
+use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard};
+use lsm_tree::{SeqNo, SequenceNumberCounter};
 use std::any::Any;
-use std::error::Error;
 use std::io;
+use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-const MIB: u64 = 1024 * 1024;
+/// A checkpoint waits while a tree has this many unmerged runs of tables. Each run makes reads slower.
+const RUNS_MAX: usize = 16;
+/// Size of the tables that a full compaction writes, in bytes.
+const TABLE_BYTES: u64 = 64_000_000;
 
-/// The engine's keyspace for [`Mark`]s. It is not a [`Space`], because the store does not use it.
-const MARKS: &str = "marks";
-/// Maximum number of memtables that may wait for a flush before the writer pauses. With four waiting memtables, the
-/// engine itself blocks commits, and it never resumes if a flush has failed.
-const MEMTABLES_WAITING_MAX: usize = 1;
-const FLUSH_POLL: Duration = Duration::from_millis(2);
-
-/// Memory limits of the engine, and when it frees disk space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FjallOptions {
-    /// Block cache of all spaces, in bytes.
-    pub cache_bytes: u64,
-    /// Size of each memtable of the state and the log, in bytes. The other spaces have smaller memtables.
-    pub memtable_bytes: u64,
-    /// Size limit of the journals, at least 64 MiB. The engine keeps a journal until its writes are in tables. The
-    /// limit bounds disk use and the replay time at a start.
-    pub journal_bytes: u64,
-    /// Time between the end of a group's removal and the compaction that frees its disk space.
-    pub compact_after: Duration,
-}
-
-impl Default for FjallOptions {
-    fn default() -> Self {
-        FjallOptions {
-            cache_bytes: 32 * MIB,
-            memtable_bytes: 8 * MIB,
-            journal_bytes: 64 * MIB,
-            compact_after: Duration::from_secs(20),
-        }
-    }
-}
-
-/// One batch to write.
-pub(super) struct Job {
-    pub(super) id: BatchId,
-    pub(super) batch: Arc<Batch>,
-    pub(super) sync: bool,
-}
-
-/// Progress of the journal. The writer thread owns it.
-pub(super) struct JournalProgress {
-    /// Number of the last batch written.
-    last: u64,
-    watermark: Watermark,
-}
-
-/// The storage engine of a data directory. Backend, writer and snapshots share it. The directory stays locked while any
-/// of them exists.
+/// The tables of a data directory. Backend, storage threads and snapshots share them. The directory stays locked while
+/// any of these exists.
 pub(super) struct Engine {
-    // Fields are dropped in this order. The directory must be unlocked only after the engine has stopped.
-    pub(super) spaces: [Keyspace; Space::ALL.len()],
-    pub(super) marks: Keyspace,
-    pub(super) database: Database,
-    directory: Directory,
+    // Fields are dropped in this order. The directory must be unlocked only after the trees are closed.
+    trees: Vec<AnyTree>,
+    /// The sequence number at which a new snapshot reads. It grows whenever the tables of a tree change.
+    visible: SequenceNumberCounter,
+    /// The sequence numbers at which live snapshots read.
+    pinned: Mutex<Vec<Weak<SeqNo>>>,
+    /// The first error of a storage thread.
+    failure: OnceLock<StorageError>,
+    pub(super) directory: Directory,
 }
 
 impl Engine {
-    /// Opens or creates the store of a directory. Truncates a torn tail. Fails if synced data is missing.
-    pub(super) fn open(directory: Directory, options: FjallOptions) -> Result<(Self, JournalProgress), StorageError> {
-        let mut watermark = Watermark::open(&directory)?;
-        layout::check(&directory, watermark.through())?;
-        journal::repair(&directory, &mut watermark)?;
-        // The engine panics on some kinds of damage. Catching the panic is safe, because the engine has no unfinished
-        // work yet.
-        let opened = catch_unwind(AssertUnwindSafe(|| start(&directory.engine(), options)));
-        let (database, spaces, marks) = opened
-            .map_err(|panic| directory.corrupt(&directory.engine(), message(&*panic)))?
-            .map_err(|e| failure(&directory, &e))?;
-        let engine = Engine {
-            spaces,
-            marks,
-            database,
+    /// Opens or creates the trees.
+    pub(super) fn open(directory: Directory, options: DiskOptions) -> Result<Self, StorageError> {
+        let (next, visible) = (SequenceNumberCounter::new(1), SequenceNumberCounter::new(1));
+        let cache = Arc::new(Cache::with_capacity_bytes(options.cache_bytes));
+        let files = Arc::new(DescriptorTable::new(open_files::for_tables()));
+        // Tables on the two upper levels are soon rewritten, so compressing them would waste CPU time.
+        let compression = [CompressionType::None, CompressionType::None, CompressionType::Lz4];
+        let mut trees = Vec::new();
+        for space in Space::ALL {
+            let path = directory.tree(space);
+            let config = Config::new(&path, next.clone(), visible.clone())
+                .use_cache(cache.clone())
+                .use_descriptor_table(Some(files.clone()))
+                .data_block_compression_policy(CompressionPolicy::new(compression));
+            // `lsm-tree` panics on some kinds of damaged files. Catching the panic is safe, because the engine has not
+            // started any work yet.
+            let opened = catch_unwind(AssertUnwindSafe(|| config.open()));
+            let opened = opened.map_err(|panic| directory.corrupt(&path, message(&*panic)))?;
+            trees.push(opened.map_err(|error| failure(&directory, &error))?);
+        }
+        let highest = trees.iter().filter_map(AbstractTree::get_highest_seqno).max();
+        next.fetch_max(highest.unwrap_or(0).saturating_add(1));
+        visible.set(next.get());
+        directory.sync_trees().map_err(|error| directory.io_error(error))?;
+        Ok(Engine {
+            trees,
+            visible,
+            pinned: Mutex::default(),
+            failure: OnceLock::new(),
             directory,
-        };
-        let found = engine.marks.get(MARK_KEY).map_err(|e| engine.failure(&e))?;
-        let found = found.and_then(|record| Mark::decode(&record, engine.directory.tag()));
-        let last = Mark::check(found, watermark.through(), &engine.directory)?;
-        Ok((engine, JournalProgress { last, watermark }))
+        })
     }
 
-    /// Runs the writer thread until the queue is closed. After a failed write, all later batches fail with the same
-    /// error.
-    pub(super) fn write_all(
+    fn tree(&self, space: Space) -> &AnyTree {
+        &self.trees[space as usize]
+    }
+
+    /// Writes the changes of the batches up to `through` as new tables, and then records the checkpoint. A crash can
+    /// leave some spaces changed and others unchanged.
+    pub(super) fn checkpoint(&self, changes: &Batch, through: u64) -> Result<(), StorageError> {
+        let ingest = |space| {
+            let mut changes = changes.changes_in(space).peekable();
+            if changes.peek().is_none() {
+                return Ok(());
+            }
+            let mut tables = self.tree(space).ingestion()?;
+            for (key, value) in changes {
+                match value {
+                    Some(value) => tables.write(&key[..], value)?,
+                    None => tables.write_tombstone(&key[..])?,
+                }
+            }
+            tables.finish()
+        };
+        let ingested = Space::ALL.into_iter().try_for_each(ingest);
+        ingested.map_err(|error| self.failure(&error))?;
+        let versions = self.trees.iter().map(|tree| tree.current_version().id()).collect();
+        Checkpoint { through, versions }.store(&self.directory)
+    }
+
+    /// Whether merges have fallen so far behind that the next checkpoint must wait.
+    pub(super) fn has_too_many_runs(&self) -> bool {
+        self.trees.iter().any(|tree| tree.l0_run_count() >= RUNS_MAX)
+    }
+
+    /// Runs the most urgent merge of each tree. Returns whether any tree needed one.
+    pub(super) fn merge(&self) -> Result<bool, StorageError> {
+        let merge = |tree: &AnyTree, oldest| tree.compact(Arc::new(Leveled::default()), oldest);
+        let mut spaces = Space::ALL.into_iter();
+        spaces.try_fold(false, |any, space| Ok(self.change(space, merge)? || any))
+    }
+
+    /// Merges all tables of a tree, unless they have more than `bytes_max` bytes or the merge could fill the disk.
+    pub(super) fn merge_all(&self, space: Space, bytes_max: u64) -> Result<bool, StorageError> {
+        let disk = DiskSpace::of(&self.directory.engine()).map_err(|error| self.directory.io_error(error))?;
+        self.change(space, |tree, oldest| match tree.disk_space() {
+            bytes if bytes == 0 || bytes > bytes_max.min(disk.free / 2) => Ok(()),
+            _ => tree.major_compact(TABLE_BYTES, oldest),
+        })
+    }
+
+    /// Drops the tables that lie completely within a range of keys.
+    pub(super) fn drop_range(&self, space: Space, start: &[u8], end: &[u8]) -> Result<bool, StorageError> {
+        self.change(space, |tree, _| tree.drop_range::<&[u8], _>(bounds(start, end)))
+    }
+
+    /// Changes the tables of a tree, and deletes the files that no snapshot needs. Returns whether the tables changed.
+    fn change(
         &self,
-        inbox: &Receiver<Job>,
-        notifier: &Notifier,
-        mut progress: JournalProgress,
-    ) -> Result<JournalProgress, StorageError> {
-        let mut state = Ok(());
-        for job in inbox {
-            let mut done = BatchDone {
-                id: job.id,
-                result: state.clone(),
-                write: Duration::ZERO,
-                sync: None,
-            };
-            if state.is_ok() {
-                state = self.write(&job, &mut progress, &mut done);
-                done.result = state.clone();
-            }
-            notifier(done);
-        }
-        state.map(|()| progress)
+        space: Space,
+        change: impl FnOnce(&AnyTree, SeqNo) -> lsm_tree::Result<()>,
+    ) -> Result<bool, StorageError> {
+        let tree = self.tree(space);
+        // Dropping the last reference to a table deletes its file. Keep a reference in `before`, so that files are
+        // deleted only after the tree's lock is released. Reads would otherwise wait for the deletion.
+        let before = tree.current_version();
+        let changed = change(tree, self.oldest_pinned()).and_then(|()| {
+            let (path, oldest) = (self.directory.tree(space), self.oldest_pinned());
+            tree.get_version_history_lock().maintenance(&path, oldest)
+        });
+        changed.map_err(|error| self.failure(&error))?;
+        Ok(tree.current_version().id() != before.id())
     }
 
-    fn write(&self, job: &Job, progress: &mut JournalProgress, done: &mut BatchDone) -> Result<(), StorageError> {
-        let start = SystemClock.now().mono;
-        self.wait_for_flushes()?;
-        let mark = Mark {
-            number: progress.last + 1,
-            synced: progress.watermark.through(),
-            sequence: self.database.seqno(),
-        };
-        let mut batch = self.database.batch().durability(Some(PersistMode::Buffer));
-        batch.insert(&self.marks, &MARK_KEY[..], &mark.encode(self.directory.tag())[..]);
-        for (space, key, change) in job.batch.changes() {
-            let keyspace = &self.spaces[space as usize];
-            match change {
-                Some(value) => batch.insert(keyspace, &key[..], &value[..]),
-                None => batch.remove(keyspace, &key[..]),
-            }
-        }
-        batch.commit().map_err(|e| self.failure(&e))?;
-        progress.last = mark.number;
-        done.write = SystemClock.now().mono.since(start);
-        if job.sync {
-            let start = SystemClock.now().mono;
-            self.persist(PersistMode::SyncData)?;
-            done.sync = Some(SystemClock.now().mono.since(start));
-            let raised = progress.watermark.raise(mark.number);
-            raised.map_err(|e| self.directory.io_error(e))?;
-        }
-        Ok(())
+    /// Returns a view of the current tables.
+    pub(super) fn pin(self: &Arc<Self>) -> PinnedTables {
+        let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = Arc::new(self.visible.get());
+        pinned.retain(|at| at.strong_count() > 0);
+        pinned.push(Arc::downgrade(&at));
+        let engine = self.clone();
+        PinnedTables { engine, at }
     }
 
-    /// Waits until at most `MEMTABLES_WAITING_MAX` memtables are left to flush. The engine would otherwise block inside
-    /// a commit, and would never resume if a flush has failed. Calling `persist` here reports such a failure.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "runs on the dedicated writer thread, so blocking is safe"
-    )]
-    fn wait_for_flushes(&self) -> Result<(), StorageError> {
-        while self.waiting_memtables() > MEMTABLES_WAITING_MAX {
-            self.persist(PersistMode::Buffer)?;
-            std::thread::sleep(FLUSH_POLL);
-        }
-        Ok(())
+    /// Returns the lowest sequence number at which a current or future snapshot reads.
+    fn oldest_pinned(&self) -> SeqNo {
+        let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let pinned = pinned.iter().filter_map(Weak::upgrade).map(|at| *at);
+        pinned.fold(self.visible.get(), SeqNo::min)
     }
 
-    fn waiting_memtables(&self) -> usize {
-        let keyspaces = self.spaces.iter().chain([&self.marks]);
-        keyspaces
-            .map(|keyspace| keyspace.tree.sealed_memtable_count())
-            .max()
-            .unwrap_or_default()
+    fn get_at(&self, space: Space, key: &[u8], at: SeqNo) -> Result<Option<Bytes>, StorageError> {
+        let found = self.tree(space).get(key, at).map_err(|error| self.failure(&error))?;
+        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    fn persist(&self, mode: PersistMode) -> Result<(), StorageError> {
-        self.database.persist(mode).map_err(|e| self.failure(&e))
+    fn range_at<'a>(&'a self, space: Space, start: &[u8], end: &[u8], at: SeqNo) -> RangeIter<'a> {
+        let records = self.tree(space).range::<&[u8], _>(bounds(start, end), at, None);
+        Box::new(records.map(|record| {
+            let (key, value) = record.into_inner().map_err(|error| self.failure(&error))?;
+            Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+        }))
     }
 
-    /// Syncs everything and marks the directory as clean.
-    pub(super) fn finish(&self, progress: JournalProgress) -> Result<(), StorageError> {
-        self.persist(PersistMode::SyncAll)?;
-        let JournalProgress { last, mut watermark } = progress;
-        watermark.settle(last).map_err(|e| self.directory.io_error(e))?;
-        self.directory.mark_clean()
+    /// Runs `work` for a storage thread, unless the storage has already failed. If `work` returns an error or panics,
+    /// the storage is marked as failed, and all later calls return that error.
+    pub(super) fn guard<T>(&self, work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
+        self.health()?;
+        let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| Err(self.broken(message(&*panic))));
+        result.map_err(|error| {
+            tracing::error!(%error, "the storage failed; the node stops at its next write");
+            self.failure.get_or_init(|| error).clone()
+        })
     }
 
-    pub(super) fn record(&self, guard: fjall::Guard) -> Result<(Bytes, Bytes), StorageError> {
-        let (key, value) = guard.into_inner().map_err(|e| self.failure(&e))?;
-        Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+    /// Returns the first error of a storage thread, if there was one.
+    pub(super) fn health(&self) -> Result<(), StorageError> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
     }
 
-    pub(super) fn failure(&self, error: &fjall::Error) -> StorageError {
+    fn failure(&self, error: &lsm_tree::Error) -> StorageError {
         failure(&self.directory, error)
     }
 
@@ -209,64 +203,51 @@ impl Engine {
     }
 }
 
-type OpenedEngine = (Database, [Keyspace; Space::ALL.len()], Keyspace);
+impl Reader for Engine {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.get_at(space, key, SeqNo::MAX)
+    }
 
-fn start(store: &Path, options: FjallOptions) -> Result<OpenedEngine, fjall::Error> {
-    let database = Database::builder(store)
-        .cache_size(options.cache_bytes)
-        .max_journaling_size(options.journal_bytes.max(64 * MIB))
-        .max_cached_files(Some(open_files::for_tables()))
-        // Use one worker thread. With two, the idle thread busy-loops during a compaction: it repeatedly dequeues and
-        // requeues the compaction request.
-        .worker_threads(1)
-        .manual_journal_persist(true)
-        .open()?;
-    let open = |name: &str, memtable: u64| {
-        database.keyspace(name, || KeyspaceCreateOptions::default().max_memtable_size(memtable))
-    };
-    let small = MIB.min(options.memtable_bytes);
-    let spaces = [
-        open(Space::Meta.name(), small)?,
-        open(Space::Log.name(), options.memtable_bytes)?,
-        open(Space::State.name(), options.memtable_bytes)?,
-        open(Space::Certificates.name(), small)?,
-    ];
-    let marks = open(MARKS, small)?;
-    Ok((database, spaces, marks))
+    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+        self.range_at(space, start, end, SeqNo::MAX)
+    }
 }
 
-/// Converts an engine error into an error that tells the operator what to do.
-fn failure(directory: &Directory, error: &fjall::Error) -> StorageError {
-    use fjall::Error as E;
+/// The tables at one moment. Their files stay on disk while this value exists.
+pub(super) struct PinnedTables {
+    engine: Arc<Engine>,
+    at: Arc<SeqNo>,
+}
+
+impl Reader for PinnedTables {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.engine.get_at(space, key, *self.at)
+    }
+
+    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+        self.engine.range_at(space, start, end, *self.at)
+    }
+}
+
+fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+    let upper = match end {
+        [] => Bound::Unbounded,
+        end => Bound::Excluded(end.max(start)),
+    };
+    (Bound::Included(start), upper)
+}
+
+/// Converts an error of a tree into an error that tells the operator what to do.
+fn failure(directory: &Directory, error: &lsm_tree::Error) -> StorageError {
     let path = directory.shown();
     match error {
-        E::Locked => StorageError::Locked { path },
-        // The engine does not say why its background threads failed, so test for a full disk.
-        E::Poisoned if directory.is_full() => StorageError::Full { path },
-        E::Poisoned => StorageError::WriteFailed {
+        lsm_tree::Error::Io(io) if is_full(io) => StorageError::Full { path },
+        lsm_tree::Error::Io(io) if !is_damage(io) => StorageError::Io {
             path,
-            reason: "a background thread of the storage engine failed".into(),
+            reason: io.to_string(),
         },
-        error => match io_cause(error) {
-            Some(io) if is_full(io) => StorageError::Full { path },
-            Some(io) if !is_damage(io) => StorageError::Io {
-                path,
-                reason: error.to_string(),
-            },
-            _ => directory.corrupt(&directory.engine(), error.to_string()),
-        },
+        _ => directory.corrupt(&directory.engine(), error.to_string()),
     }
-}
-
-fn io_cause(error: &fjall::Error) -> Option<&io::Error> {
-    let mut cause: Option<&(dyn Error + 'static)> = Some(error);
-    while let Some(error) = cause {
-        if let Some(io) = error.downcast_ref::<io::Error>() {
-            return Some(io);
-        }
-        cause = error.source();
-    }
-    None
 }
 
 /// Whether an I/O error indicates damaged data, not a device failure: a file is missing, too short or invalid.

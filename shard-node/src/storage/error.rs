@@ -6,8 +6,8 @@ use fulcrum_types::{GroupId, Index, NodeId};
 /// Why a storage operation failed.
 ///
 /// [`StorageError::Corrupt`], [`StorageError::Damaged`] and [`StorageError::BadSnapshot`] concern one replica. All
-/// others concern the whole node, which must stop serving. Never retry on the same handle. After a failed fsync, the
-/// kernel may have dropped the unwritten pages.
+/// other variants concern the whole node, which must stop serving. Never retry a failed operation without reopening the
+/// store, because the kernel may drop unwritten pages after a failed fsync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Another process, or another node in this process, uses the directory.
@@ -117,8 +117,9 @@ pub enum StorageError {
         /// The directory.
         path: String,
     },
-    /// The store of the whole node cannot be trusted, because acknowledged data is missing or unreadable. With an empty
-    /// directory, the node gets new data ids and is rebuilt from its peers.
+    /// The store of the whole node cannot be trusted, because acknowledged data is missing or unreadable. If the
+    /// operator restarts the node with an empty directory, its replicas get new data ids and are rebuilt from their
+    /// peers.
     #[error(
         "{file} is damaged ({reason}); move data directory {directory} away and restart the node, which is then \
          rebuilt from its peers"

@@ -1,7 +1,7 @@
 //! One group's view of the node's store: its log, its hard state, and the current generation of its state.
 //!
 //! All methods only stage changes. The caller sets the required durability with [`Store::require`], then waits for the
-//! batch that this call returns.
+//! batch that `require` returns.
 //!
 //! The store may defer writing applied state. Changes that depend on that state, such as compaction, call
 //! [`Store::anchor`] so that the change and the state are written in one batch. The applied index is written at once
@@ -216,8 +216,8 @@ impl GroupStore {
         self.base
     }
 
-    /// Records the last applied index. It is written with the next batch, although the applied state may follow much
-    /// later.
+    /// Records the last applied index. The index is written with the next batch. The applied state itself may be
+    /// written much later.
     pub fn note_applied(&self, store: &mut Store, through: Index) {
         let record = codec::encode_number(through.0);
         store.put(Space::Meta, meta_key(self.group, MetaField::AppliedThrough), record);

@@ -1,294 +1,269 @@
-//! Distinguishes a torn tail from lost data in the engine's journals, before the engine opens them.
+//! The journal: a write-ahead log of the batches since the last finished checkpoint. It alternates between two files.
 //!
-//! **Reason.** The engine reads a journal up to the first invalid byte and silently truncates the rest. The truncated
-//! part can be a torn last batch, but also everything after a damaged sector. If the end of a torn batch reached the
-//! disk before its middle, the engine fails to open. This check leaves only whole batches, which prevents both the
-//! silent loss and the failed open.
+//! **Files.** The journal writes batches to one file until a checkpoint begins. It then syncs that file and continues
+//! at the start of the other file, whose batches are all in the tables. The files grow in zero-filled steps and do not
+//! shrink when they are reused. Most batches therefore overwrite existing blocks. The fsync of such a batch changes no
+//! file system metadata, and takes half as long as the fsync of an append.
 //!
-//! **Protocol.** Every batch carries a [`Mark`] with its own number and the number of the last batch known to be
-//! synced. After each sync, the [`Watermark`] file also stores the number of the last synced batch. That file is not
-//! synced itself. It is exact after a crash of the process. After a crash of the machine it can be too low, but never
-//! too high.
+//! **Frames.** Each batch is stored as a frame: a header followed by the batch's changes. The header has the batch's
+//! number, the number of the last synced batch, and checksums. Frames left over from an earlier use of the file have
+//! lower numbers and are ignored.
 //!
-//! At each open, all batches are read and checked. L is the number of the last whole batch before any damage. S is the
-//! highest synced number in the watermark or in a mark after the damage.
+//! **Recovery.** Recovery starts at the first batch after the checkpoint, and reads as long as the frames are intact
+//! and their numbers have no gap. L is the number of the last batch read. S is the highest synced batch number in the
+//! [`Watermark`] file or in any header in the unread parts of the journal files.
 //!
-//! - L >= S: the damaged part was never synced. It is the torn tail and is truncated.
-//! - L < S: acknowledged data is missing. The open fails, and nothing is changed.
-//!
-//! Older journals were synced completely, so damage in them is always lost data. A gap in the batch numbers counts as
-//! damage. Once the engine is open, [`Mark::check`] compares the last batch number that the engine recovered with S
-//! again.
+//! - If `L >= S`, the data after batch L was never synced. It is a torn tail and is dropped.
+//! - If `L < S`, acknowledged data is missing. Opening the store fails, and the journal is left unchanged.
 //!
 //! **Limits.** After a power loss, the watermark can be outdated. Damage to the last synced batches then looks like a
-//! torn tail. A missing journal goes unnoticed if it was the oldest journal. A stored value may contain bytes that form
-//! a valid mark of this store with a future batch number. Such a value could make the open fail, but cannot cause data
-//! loss.
-//!
-//! The file format is that of `fjall` 3.
+//! torn tail. Checksums include a random tag of the store, so a stored value cannot imitate a frame.
 
+use super::backend::Space;
+use super::batch::Batch;
 use super::directory::Directory;
 use super::error::StorageError;
 use super::watermark::Watermark;
-use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::Decoder;
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
-use xxhash_rust::xxh3::xxh3_64;
+use bytes::{Buf, BufMut, Bytes};
+use fulcrum_common::record::{Decoder, Malformed, put_bytes};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 
-/// Key of the mark in a batch. It is long enough not to occur by chance.
-pub(super) const MARK_KEY: &[u8; 16] = b"fulcrum:batch:01";
-const MARK_BYTES: usize = 8 + 8 + 8 + 4;
+const FILES: [&str; 2] = ["journal-0", "journal-1"];
+/// Magic bytes at the start of every frame header. They let recovery find the headers that follow damaged bytes.
+const MAGIC: &[u8; 8] = b"\xF7fulcrum";
+const HEADER_BYTES: usize = MAGIC.len() + 3 * 8 + 2 * 4;
+/// A file grows to a multiple of this many bytes.
+const GROWTH_BYTES: u64 = 128 * 1024;
+/// The frame buffer shrinks to this many bytes after a larger batch.
+const BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
-const START: u8 = 1;
-const ITEM: u8 = 2;
-const END: u8 = 3;
-const CLEAR: u8 = 4;
-const START_BYTES: usize = 1 + 4 + 8;
-const END_BYTES: usize = 1 + 8 + TRAILER.len();
-const TRAILER: &[u8; 4] = b"FJL\x03";
-const PAGE: usize = 4096;
-
-/// A record in every batch that holds the batch's number and the number of the last synced batch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Mark {
-    /// Number of the batch, one more than that of the previous batch.
-    pub(super) number: u64,
-    /// Number of the last batch known to be synced when this one was written.
-    pub(super) synced: u64,
-    /// Lower bound of the engine's own sequence number for this batch.
-    pub(super) sequence: u64,
+/// The files of the journal, and the position for the next batch.
+pub(super) struct Journal {
+    files: [JournalFile; 2],
+    /// Index of the file to which batches are currently appended.
+    active: usize,
+    /// Offset of the next frame in the active file.
+    end: u64,
+    /// Number of the last batch.
+    last: u64,
+    /// Number of the last batch known to be synced.
+    synced: Watermark,
+    tag: u64,
+    frame: Vec<u8>,
 }
 
-impl Mark {
-    /// Encodes the mark. `tag` binds it to this store.
-    pub(super) fn encode(&self, tag: u64) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(MARK_BYTES);
-        buffer.put_u64(self.number);
-        buffer.put_u64(self.synced);
-        buffer.put_u64(self.sequence);
-        let checksum = checksum(tag, &buffer);
-        buffer.put_u32(checksum);
-        buffer.freeze()
+struct JournalFile {
+    file: File,
+    length: u64,
+}
+
+/// The result of reading the journal at startup.
+pub(super) struct Recovered {
+    /// The changes of all batches after the checkpoint.
+    pub(super) changes: Batch,
+    /// The reopened journal. Call [`Journal::clear`] before the first append.
+    pub(super) journal: Journal,
+}
+
+impl Journal {
+    /// Reads the batches after batch `checkpointed`. Fails if a synced batch is missing.
+    pub(super) fn recover(directory: &Directory, checkpointed: u64) -> Result<Recovered, StorageError> {
+        let synced = Watermark::open(directory)?;
+        let tag = directory.tag();
+        let read = |name| JournalFile::read(directory, name).map_err(|error| directory.io_error(error));
+        let ((first, first_bytes), (second, second_bytes)) = (read(FILES[0])?, read(FILES[1])?);
+        let mut unread = [first_bytes, second_bytes];
+        let (mut changes, mut last, mut newest) = (Batch::default(), checkpointed, 0);
+        // The first batch after the checkpoint can be in either file, and later batches may continue in the other file.
+        for at in [0, 1, 0] {
+            while let Some(payload) = take_frame(&mut unread[at], last + 1, tag) {
+                let damaged = |error: Malformed| directory.corrupt(&directory.file(FILES[at]), error.to_string());
+                decode(payload, &mut changes).map_err(damaged)?;
+                (last, newest) = (last + 1, at);
+            }
+        }
+        let in_headers = unread.iter().flat_map(|bytes| headers_in(bytes, tag));
+        let required = in_headers.map(|header| header.synced).fold(synced.through(), u64::max);
+        if last < required {
+            let reason = format!(
+                "batches up to {required} were synced, but batch {} is unreadable",
+                last + 1
+            );
+            return Err(directory.corrupt(&directory.file(FILES[newest]), reason));
+        }
+        directory.sync().map_err(|error| directory.io_error(error))?;
+        let journal = Journal {
+            files: [first, second],
+            active: 0,
+            end: 0,
+            last,
+            synced,
+            tag,
+            frame: Vec::new(),
+        };
+        Ok(Recovered { changes, journal })
     }
 
-    /// Decodes the mark at the start of `bytes`, if it belongs to this store.
-    pub(super) fn decode(bytes: &[u8], tag: u64) -> Option<Self> {
-        let record = bytes.get(..MARK_BYTES)?;
-        let (content, stored) = record.split_at(MARK_BYTES - 4);
-        if checksum(tag, content).to_be_bytes() != stored {
-            return None;
+    /// Number of the last batch.
+    pub(super) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// Syncs both files.
+    pub(super) fn sync_all(&mut self) -> io::Result<()> {
+        self.files.iter().try_for_each(|file| file.file.sync_data())?;
+        self.synced.raise(self.last)
+    }
+
+    /// Empties both files after recovery. Otherwise, a later recovery could mistake an old intact frame that follows a
+    /// torn frame for a new batch with the same number.
+    pub(super) fn clear(&mut self) -> io::Result<()> {
+        for JournalFile { file, length } in self.files.iter_mut().filter(|file| file.length > 0) {
+            file.set_len(0)?;
+            *length = 0;
         }
-        let mut decoder = Decoder::new(Bytes::copy_from_slice(content));
-        Some(Mark {
-            number: decoder.u64().ok()?,
-            synced: decoder.u64().ok()?,
-            sequence: decoder.u64().ok()?,
+        // Also sync a file that is already empty. An earlier process may have crashed before it synced the truncation.
+        self.files.iter().try_for_each(|file| file.file.sync_all())
+    }
+
+    /// Passes a batch to the operating system.
+    pub(super) fn append(&mut self, batch: &Batch) -> io::Result<()> {
+        self.frame.clear();
+        self.frame.shrink_to(BUFFER_BYTES);
+        self.frame.resize(HEADER_BYTES, 0);
+        encode(batch, &mut self.frame);
+        let (head, payload) = self.frame.split_at_mut(HEADER_BYTES);
+        let header = Header {
+            number: self.last + 1,
+            synced: self.synced.through(),
+            length: payload.len() as u64,
+            payload_checksum: checksum(self.tag, payload),
+        };
+        header.write(head, self.tag);
+        let JournalFile { file, length } = &mut self.files[self.active];
+        let end = self.end + self.frame.len() as u64;
+        if end > *length {
+            *length = end.next_multiple_of(GROWTH_BYTES);
+            self.frame.put_bytes(0, (*length - end) as usize);
+        }
+        file.write_all_at(&self.frame, self.end)?;
+        (self.end, self.last) = (end, header.number);
+        Ok(())
+    }
+
+    /// Makes all batches durable.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.files[self.active].file.sync_data()?;
+        self.synced.raise(self.last)
+    }
+
+    /// Makes all batches durable and switches to the other journal file. The other file is overwritten, so all its
+    /// batches must already be in the tables.
+    pub(super) fn switch(&mut self) -> io::Result<()> {
+        self.sync()?;
+        (self.active, self.end) = (1 - self.active, 0);
+        Ok(())
+    }
+
+    /// Makes all batches and the watermark durable.
+    pub(super) fn close(mut self) -> io::Result<()> {
+        self.sync()?;
+        self.synced.settle(self.last)
+    }
+}
+
+impl JournalFile {
+    /// Opens or creates a file, and returns its content.
+    fn read(directory: &Directory, name: &str) -> io::Result<(Self, Bytes)> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false);
+        let mut file = options.open(directory.file(name))?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        let length = bytes.len() as u64;
+        Ok((JournalFile { file, length }, bytes.into()))
+    }
+}
+
+struct Header {
+    number: u64,
+    /// Number of the last batch known to be synced when this one was written.
+    synced: u64,
+    /// Size of the changes in bytes.
+    length: u64,
+    payload_checksum: u32,
+}
+
+impl Header {
+    fn write(&self, head: &mut [u8], tag: u64) {
+        let (content, stored) = head.split_at_mut(HEADER_BYTES - 4);
+        let mut fields = &mut *content;
+        fields.put_slice(MAGIC);
+        fields.put_u64(self.number);
+        fields.put_u64(self.synced);
+        fields.put_u64(self.length);
+        fields.put_u32(self.payload_checksum);
+        stored.copy_from_slice(&checksum(tag, content).to_be_bytes());
+    }
+
+    /// Reads the header at the start of `bytes`, if it is whole and belongs to this store.
+    fn read(bytes: &[u8], tag: u64) -> Option<Self> {
+        let (content, stored) = bytes.get(..HEADER_BYTES)?.split_at(HEADER_BYTES - 4);
+        let mut fields = content.strip_prefix(MAGIC)?;
+        (checksum(tag, content).to_be_bytes() == stored).then(|| Header {
+            number: fields.get_u64(),
+            synced: fields.get_u64(),
+            length: fields.get_u64(),
+            payload_checksum: fields.get_u32(),
         })
     }
+}
 
-    /// Fails if the engine recovered fewer batches than were synced. Returns the number of the last batch.
-    pub(super) fn check(found: Option<Mark>, synced: u64, directory: &Directory) -> Result<u64, StorageError> {
-        let last = found.unwrap_or_default().number;
-        if last < synced {
-            let reason = format!("the last stored batch is {last}, but batch {synced} was already synced");
-            return Err(directory.corrupt(&directory.engine(), reason));
+/// Removes the frame at the start of `bytes` and returns its encoded changes. Returns `None` unless the frame is intact
+/// and has batch number `number`.
+fn take_frame(bytes: &mut Bytes, number: u64, tag: u64) -> Option<Bytes> {
+    let header = Header::read(bytes, tag).filter(|header| header.number == number)?;
+    let end = HEADER_BYTES.checked_add(usize::try_from(header.length).ok()?)?;
+    let is_whole = checksum(tag, bytes.get(HEADER_BYTES..end)?) == header.payload_checksum;
+    is_whole.then(|| bytes.split_to(end).slice(HEADER_BYTES..))
+}
+
+/// Returns all valid frame headers in `bytes`, at any offset.
+fn headers_in(bytes: &[u8], tag: u64) -> impl Iterator<Item = Header> {
+    let starts = memchr::memmem::find_iter(bytes, MAGIC);
+    starts.filter_map(move |start| Header::read(&bytes[start..], tag))
+}
+
+/// Encodes each change as a tag byte, the key and the value. The tag is `2 * space`, plus 1 if the change has a value.
+fn encode(batch: &Batch, frame: &mut Vec<u8>) {
+    for (space, key, value) in batch.changes() {
+        frame.put_u8(2 * space as u8 + u8::from(value.is_some()));
+        put_bytes(frame, &key);
+        if let Some(value) = value {
+            put_bytes(frame, value);
         }
-        Ok(last)
     }
 }
 
-/// Computes the checksum of a record in the store with this tag.
+fn decode(payload: Bytes, changes: &mut Batch) -> Result<(), Malformed> {
+    let mut decoder = Decoder::new(payload);
+    while !decoder.is_empty() {
+        let tag = decoder.u8()?;
+        let space = *Space::ALL.get(usize::from(tag / 2)).ok_or(Malformed::Tag(tag))?;
+        let key = decoder.bytes()?;
+        let value = (tag % 2 == 1).then(|| decoder.bytes()).transpose()?;
+        changes.set(space, key, value);
+    }
+    Ok(())
+}
+
+/// Computes the checksum of `content`. The checksum includes `tag`, which identifies the store, so records of another
+/// store do not validate.
 pub(super) fn checksum(tag: u64, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&tag.to_be_bytes());
     hasher.update(content);
     hasher.finalize()
-}
-
-/// Checks all journals and truncates a torn tail.
-pub(super) fn repair(directory: &Directory, watermark: &mut Watermark) -> Result<(), StorageError> {
-    let journals = list(&directory.engine()).map_err(|e| directory.io_error(e))?;
-    let mut chain = Chain::default();
-    for (position, path) in journals.iter().enumerate() {
-        let bytes = fs::read(path).map_err(|e| directory.io_error(e))?;
-        let end = chain.follow(&bytes, directory.tag());
-        let rest = &bytes[end..];
-        if is_blank(rest) {
-            continue;
-        }
-        let refuse = |reason: String| Err(directory.corrupt(path, format!("at byte {end}: {reason}")));
-        if position + 1 < journals.len() {
-            return refuse("invalid data in a journal other than the newest".into());
-        }
-        let marks = marks_in(rest, directory.tag());
-        let synced = marks.iter().map(|mark| mark.synced).max().unwrap_or_default();
-        let synced = synced.max(watermark.through());
-        let lost = match (chain.last, marks.first()) {
-            (Some(last), _) => last < synced,
-            (None, Some(first)) => first.number <= synced,
-            // The journals hold no batch, so they cannot show whether synced data is missing. [`Mark::check`] later
-            // compares the engine's tables with the watermark, which is synced below before the truncation.
-            (None, None) => false,
-        };
-        if lost {
-            return refuse(format!(
-                "batches up to {synced} were synced, but some are damaged or missing"
-            ));
-        }
-        watermark.settle(synced).map_err(|e| directory.io_error(e))?;
-        truncate(path, end).map_err(|e| directory.io_error(e))?;
-        tracing::warn!(
-            journal = %path.display(),
-            at = end,
-            "truncated the torn tail of a journal; it was never synced"
-        );
-    }
-    Ok(())
-}
-
-/// Returns the journals of a store, oldest first.
-fn list(store: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(store) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(e),
-    };
-    let mut journals = Vec::new();
-    for entry in entries {
-        let path = entry?.path();
-        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-        if let (Some("jnl"), Some(number)) = (path.extension().and_then(|e| e.to_str()), number) {
-            journals.push((number, path));
-        }
-    }
-    journals.sort();
-    Ok(journals.into_iter().map(|(_, path)| path).collect())
-}
-
-fn truncate(path: &Path, end: usize) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
-    file.set_len(end as u64)?;
-    file.sync_all()
-}
-
-/// Whether all bytes are zero. The engine preallocates its journals, so zeros indicate unwritten space.
-fn is_blank(bytes: &[u8]) -> bool {
-    bytes.chunks(PAGE).all(|chunk| *chunk == [0; PAGE][..chunk.len()])
-}
-
-/// Returns all batch marks in `bytes`, including the marks of incomplete batches. These marks are still reliable,
-/// because their numbers were correct when they were written.
-fn marks_in(bytes: &[u8], tag: u64) -> Vec<Mark> {
-    let mut marks = Vec::new();
-    let mut from = 0;
-    while let Some(found) = find(&bytes[from..], MARK_KEY) {
-        from += found + MARK_KEY.len();
-        marks.extend(Mark::decode(&bytes[from..], tag));
-    }
-    marks
-}
-
-/// Returns the position of `key` in `bytes`.
-fn find(bytes: &[u8], key: &[u8; 16]) -> Option<usize> {
-    let mut from = 0;
-    loop {
-        from += bytes[from..].iter().position(|byte| *byte == key[0])?;
-        if bytes[from..].starts_with(key) {
-            return Some(from);
-        }
-        from += 1;
-    }
-}
-
-/// Tracks the position in the sequence of batches across all journals.
-#[derive(Default)]
-struct Chain {
-    /// Number of the last batch, if there was any.
-    last: Option<u64>,
-    /// The engine's sequence number of the last batch.
-    sequence: u64,
-}
-
-impl Chain {
-    /// Reads the batches at the start of `bytes` that are whole and in order. Returns the position of their end.
-    fn follow(&mut self, bytes: &[u8], tag: u64) -> usize {
-        let mut end = 0;
-        while let Some(batch) = RawBatch::read(&bytes[end..], tag) {
-            if let Some(mark) = batch.mark {
-                let due = self.last.map_or(mark.number, |last| last + 1);
-                if mark.number != due || batch.sequence < mark.sequence.max(self.sequence) {
-                    break;
-                }
-                self.last = Some(mark.number);
-                self.sequence = batch.sequence;
-            }
-            end += batch.length;
-        }
-        end
-    }
-}
-
-/// A batch in the journal format of the engine.
-struct RawBatch {
-    length: usize,
-    sequence: u64,
-    mark: Option<Mark>,
-}
-
-impl RawBatch {
-    /// Reads the batch at the start of `bytes`, if it is whole.
-    fn read(bytes: &[u8], tag: u64) -> Option<Self> {
-        let mut rest = bytes;
-        let mut start = rest.split_off(..START_BYTES)?;
-        if number::<1>(&mut start)? != u64::from(START) {
-            return None;
-        }
-        let count = number::<4>(&mut start)?;
-        let sequence = number::<8>(&mut start)?;
-        let items = rest;
-        let mut mark = None;
-        for _ in 0..count {
-            let (key, value) = read_item(&mut rest)?;
-            if key == MARK_KEY {
-                mark = Some(Mark::decode(value, tag)?);
-            }
-        }
-        let items = &items[..items.len() - rest.len()];
-        let mut end = rest.split_off(..END_BYTES)?;
-        let whole = number::<1>(&mut end)? == u64::from(END)
-            && number::<8>(&mut end)? == xxh3_64(items)
-            && end == TRAILER
-            && sequence >> 63 == 0;
-        whole.then_some(RawBatch {
-            length: bytes.len() - rest.len(),
-            sequence,
-            mark,
-        })
-    }
-}
-
-/// Reads the key and value of the next item. Both are empty for an item that clears a keyspace.
-fn read_item<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let kind = *rest.split_off_first()?;
-    if kind == CLEAR {
-        rest.split_off(..8)?;
-        return Some((&[], &[]));
-    }
-    if kind != ITEM {
-        return None;
-    }
-    // Skip the value type, the compression and the id of the engine's keyspace.
-    rest.split_off(..1 + 1 + 8)?;
-    let key_length = usize::try_from(number::<2>(rest)?).ok()?;
-    let _uncompressed = number::<4>(rest)?;
-    let value_length = usize::try_from(number::<4>(rest)?).ok()?;
-    Some((rest.split_off(..key_length)?, rest.split_off(..value_length)?))
-}
-
-/// Reads a little-endian number of `N` bytes.
-fn number<const N: usize>(rest: &mut &[u8]) -> Option<u64> {
-    let bytes = rest.split_off(..N)?;
-    Some(bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
 }

@@ -51,8 +51,8 @@ impl Log {
             entries: Vec::new(),
         };
         let (start, end) = group_range(group);
-        // Hold each run back until the next run is read, because the next run's key shows where this run ends. Runs
-        // that end before the log's base are skipped.
+        // Process each run only after reading the next run's key, which shows where the run ends. Skip runs that end
+        // before the log's base.
         let mut pending: Option<(Index, Bytes)> = None;
         for record in store.range(Space::Log, &start, &end) {
             let (key, record) = record?;
@@ -164,7 +164,7 @@ impl Log {
         }))
     }
 
-    /// Returns the first index of the run that holds an entry.
+    /// Finds the run that contains the entry at `index`, and returns the first index of that run.
     fn run_of(&self, index: Index) -> Result<Index, StorageError> {
         let behind = self.runs.partition_point(|first| *first <= index);
         let run = behind.checked_sub(1).and_then(|at| self.runs.get(at));

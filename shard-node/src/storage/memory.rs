@@ -96,8 +96,8 @@ impl MemoryDisk {
         Some(disk.perform(submitted))
     }
 
-    /// Simulates a power loss. Of the batches that were not synced, only the oldest `survivors` remain. Batches in the
-    /// queue count as the newest. Earlier handles become invalid.
+    /// Simulates a power loss. Only the oldest `survivors` unsynced batches remain. Batches that still wait to be
+    /// completed count as the newest unsynced batches. Earlier handles become invalid.
     pub fn crash(&self, survivors: usize) {
         let mut disk = self.lock();
         while let Some(submitted) = disk.queue.pop_front() {
@@ -219,11 +219,12 @@ impl Disk {
         let mut undo = Vec::with_capacity(batch.len());
         for (space, key, change) in batch.changes() {
             let map = Arc::make_mut(&mut self.spaces[space as usize]);
+            let key = Bytes::from(key);
             let old = match change {
-                Some(value) => map.insert(key.clone(), value.clone()),
-                None => map.remove(key),
+                Some(value) => map.insert(key.clone(), Bytes::copy_from_slice(value)),
+                None => map.remove(&key),
             };
-            undo.push((space, key.clone(), old));
+            undo.push((space, key, old));
         }
         self.undo.push(undo);
     }
@@ -279,12 +280,8 @@ impl Backend for MemoryBackend {
         (self.notifier)(done);
     }
 
-    fn snapshot(&self) -> Box<dyn Reader + Send> {
+    fn snapshot(&self, _: Option<GroupId>) -> Box<dyn Reader + Send> {
         Box::new(self.disk.lock().snapshot())
-    }
-
-    fn removal_marker(&self) -> Option<Bytes> {
-        None
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {

@@ -10,10 +10,11 @@
 //! then the backend. When the backend reports a batch as done, [`Store::persisted`] drops the batch from memory,
 //! because the backend then has its data.
 //!
-//! **Applied state** is written lazily, because a restart can rebuild it from the log. Values that are replaced before
-//! that write never reach the disk, such as old values of hot keys and the outcomes of finished requests. The store
-//! writes the state when it exceeds a size limit, or together with a change that depends on it, such as a log
-//! compaction. Only the applied index is written at once, because the log does not show which entries are committed.
+//! **Applied state** is written lazily, because a restart can rebuild it from the log. Values that are replaced or
+//! deleted before that write never reach the disk. Examples are old values of hot keys and the outcomes of finished
+//! requests. The store writes the state when the state exceeds a size limit, or together with a change that depends on
+//! it, such as a log compaction. Only the applied index is written at once, because the log does not show which entries
+//! are committed.
 //!
 //! **Spaces.** All groups share four ordered maps, so the number of maps does not depend on the number of groups.
 //! [`GroupStore`] is one group's view of them.
@@ -31,7 +32,7 @@
 //! unnoticed. Damage to one group's log stops only that replica ([`StorageError::Corrupt`]). Damage to shared files
 //! stops the node ([`StorageError::CorruptStore`]).
 //!
-//! **Backends.** [`FjallBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
+//! **Backends.** [`DiskBackend`] writes to disk. [`MemoryDisk`] gives the same guarantees in tests and simulation,
 //! where the caller triggers crashes, stalls and corruption.
 //!
 //! **Out of scope.** `state_machine` defines what commands mean. The replication core decides when a write may be
@@ -42,17 +43,18 @@ mod applied;
 mod backend;
 mod batch;
 mod certificates;
+mod changes;
+mod checkpoint;
 mod codec;
 mod directory;
+mod disk;
 mod disk_version;
 mod engine;
 mod error;
-mod fjall;
 mod group;
 mod history;
 mod journal;
 mod keys;
-mod layout;
 mod log;
 mod memory;
 mod reclaim;
@@ -65,6 +67,7 @@ pub(crate) mod testing;
 mod tests;
 mod watch_backlog;
 mod watermark;
+mod writer;
 
 pub use annotations::put_annotation;
 pub(crate) use applied::read_applied;
@@ -72,10 +75,9 @@ pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, 
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
+pub use disk::{DiskBackend, DiskOptions};
 pub use disk_version::{disk_version, put_disk_version};
-pub use engine::FjallOptions;
 pub use error::StorageError;
-pub use fjall::FjallBackend;
 pub use group::{GroupStore, Kept, LogBase, OpenedGroup};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;

@@ -1,4 +1,4 @@
-//! Frees the disk space of deleted records, on its own thread.
+//! Merges tables after checkpoints and frees the disk space of deleted records, on its own thread.
 //!
 //! Deleting a record only adds a tombstone. The engine frees the space when it next merges the tables that hold the
 //! record and its tombstone. In a node with few writes, that may never happen. Removing a keyspace therefore takes
@@ -9,29 +9,26 @@
 //! 2. **Delete.** The node deletes the remaining records one by one. It must wait for step 1: a dropped table can hold
 //!    the tombstone of a record in another table, and that record would reappear.
 //! 3. **Compact.** When `compact_after` has passed since a group's last record was deleted, the reclaimer merges the
-//!    tables of the state and log spaces. It skips a space that is too large for a quick merge. Until its next regular
-//!    merge, such a space keeps at most two tables (64 MB each) with dead records per group.
+//!    tables of each space. It skips a space that is too large for a quick merge. Until its next regular merge, such a
+//!    space keeps at most two tables (64 MB each) with dead records per group.
 //!
-//! A table file is deleted once no snapshot and no older version of the engine's table list refers to it. The engine
-//! drops older versions when it flushes a memtable. Compaction therefore ends with flushes.
+//! Once no snapshot refers to an obsolete table file, the next merge or checkpoint deletes the file.
 
 use super::backend::Space;
 use super::engine::Engine;
+use super::error::StorageError;
 use bytes::Bytes;
-use fjall::{AbstractTree, Keyspace};
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Size limit for compacting a whole space in one merge, in bytes. Flushes wait during a merge, and writes wait for
-/// flushes.
+/// Size limit for compacting a whole space in one merge, in bytes. Regular merges must wait while such a compaction
+/// runs.
 const COMPACTED_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-const FLUSH_POLL: Duration = Duration::from_millis(10);
-const FLUSH_POLLS_MAX: u32 = 3000;
 
 /// A completion flag that is set once the engine has dropped the tables of a discarded key range.
 #[derive(Clone, Debug, Default)]
@@ -58,35 +55,48 @@ enum ReclaimJob {
         end: Bytes,
         done: Discarded,
     },
-    Compact,
+    /// A checkpoint has added tables. If `compact` is true, these tables hold the last tombstones of a removed group.
+    Merge {
+        compact: bool,
+    },
+    Stop,
 }
 
-/// Handle of the thread that frees disk space. Dropping the handle stops the thread after its current step.
+/// The thread that merges tables. Dropping this value stops the thread after its current step.
 pub(super) struct Reclaimer {
-    jobs: Option<Sender<ReclaimJob>>,
-    stopping: Arc<AtomicBool>,
+    handle: ReclaimerHandle,
     thread: Option<JoinHandle<()>>,
 }
+
+/// Sends work to the [`Reclaimer`].
+#[derive(Clone)]
+pub(super) struct ReclaimerHandle(Sender<ReclaimJob>);
 
 impl Reclaimer {
     pub(super) fn start(engine: Arc<Engine>, compact_after: Duration) -> std::io::Result<Self> {
         let (jobs, inbox) = channel();
-        let stopping = Arc::new(AtomicBool::new(false));
         let worker = Worker {
             engine,
-            stopping: stopping.clone(),
             compact_after,
+            // Start with a round of merges, because recovery may have added tables.
+            merging: true,
+            compaction_due: None,
         };
         let thread = std::thread::Builder::new()
             .name("storage-reclaimer".into())
             .spawn(move || worker.run(&inbox))?;
         Ok(Self {
-            jobs: Some(jobs),
-            stopping,
+            handle: ReclaimerHandle(jobs),
             thread: Some(thread),
         })
     }
 
+    pub(super) fn handle(&self) -> &ReclaimerHandle {
+        &self.handle
+    }
+}
+
+impl ReclaimerHandle {
     pub(super) fn discard(&self, space: Space, start: Bytes, end: Bytes) -> Discarded {
         let done = Discarded::default();
         let job = ReclaimJob::Discard {
@@ -95,28 +105,21 @@ impl Reclaimer {
             end,
             done: done.clone(),
         };
-        match self.order(job) {
-            true => done,
-            false => Discarded::at_once(),
-        }
+        self.0.send(job).map_or_else(|_| Discarded::at_once(), |()| done)
     }
 
-    pub(super) fn compact(&self) {
-        // If the thread has ended, the space is freed by later merges.
-        let _ = self.order(ReclaimJob::Compact);
-    }
-
-    fn order(&self, job: ReclaimJob) -> bool {
-        self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok())
+    /// Requests merges after a checkpoint. With `compact`, also requests the compaction that frees disk space.
+    pub(super) fn tables_added(&self, compact: bool) {
+        // Ignore a failed send: the reclaimer thread ends only when the backend is closed.
+        let _ = self.0.send(ReclaimJob::Merge { compact });
     }
 }
 
 impl Drop for Reclaimer {
     fn drop(&mut self) {
-        self.stopping.store(true, Ordering::Relaxed);
-        self.jobs = None;
+        let _ = self.handle.0.send(ReclaimJob::Stop);
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, the panic is already logged. No other component depends on this thread.
+            // Ignore the join result. If the reclaimer thread panicked, `Engine::guard` has already recorded the panic.
             let _ = thread.join();
         }
     }
@@ -124,90 +127,64 @@ impl Drop for Reclaimer {
 
 struct Worker {
     engine: Arc<Engine>,
-    stopping: Arc<AtomicBool>,
-    /// Delay before a compaction. The groups of a keyspace are removed one after the other, and the delay lets one
-    /// compaction cover them all.
+    /// Delay before a compaction. The groups of a keyspace are removed one after the other, and one compaction should
+    /// serve them all.
     compact_after: Duration,
+    /// Whether a tree may need a merge.
+    merging: bool,
+    compaction_due: Option<Mono>,
 }
 
 impl Worker {
-    fn run(&self, inbox: &Receiver<ReclaimJob>) {
-        let mut compaction_due: Option<Mono> = None;
+    /// The reclaimer's main loop. It handles all waiting jobs before each round of merges, so that continuous merging
+    /// cannot delay a job for long.
+    fn run(mut self, inbox: &Receiver<ReclaimJob>) {
         loop {
-            let job = match compaction_due {
-                Some(due) => inbox.recv_timeout(due.since(SystemClock.now().mono)),
-                None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            let now = SystemClock.now().mono;
+            let job = match (self.merging, self.compaction_due) {
+                (true, _) => inbox.try_recv().ok(),
+                (false, Some(due)) => inbox.recv_timeout(due.since(now)).ok(),
+                (false, None) => Some(inbox.recv().unwrap_or(ReclaimJob::Stop)),
             };
             match job {
-                Ok(ReclaimJob::Discard {
+                Some(ReclaimJob::Discard {
                     space,
                     start,
                     end,
                     done,
                 }) => {
-                    if let Err(error) = self.engine.spaces[space as usize]
-                        .tree
-                        .drop_range::<Bytes, _>(start..end)
-                    {
-                        tracing::warn!(
-                            %error,
-                            "cannot drop the tables of a removed replica; its records are deleted one by one"
-                        );
-                    }
+                    self.change(|engine| engine.drop_range(space, &start, &end));
                     done.0.store(true, Ordering::Release);
                 }
-                Ok(ReclaimJob::Compact) => {
-                    compaction_due.get_or_insert_with(|| SystemClock.now().mono + self.compact_after);
-                }
-                Err(RecvTimeoutError::Timeout) => {
-                    compaction_due = None;
-                    if let Err(error) = self.compact() {
-                        tracing::warn!(
-                            %error,
-                            "cannot free the disk space of removed replicas now; later compactions will free it"
-                        );
+                Some(ReclaimJob::Merge { compact }) => {
+                    self.merging = true;
+                    if compact {
+                        self.compaction_due
+                            .get_or_insert(SystemClock.now().mono + self.compact_after);
                     }
                 }
-                Err(RecvTimeoutError::Disconnected) => return,
+                Some(ReclaimJob::Stop) => return,
+                None => self.merge(),
             }
         }
     }
 
-    fn compact(&self) -> Result<(), fjall::Error> {
-        let of = |space: Space| &self.engine.spaces[space as usize];
-        for keyspace in [of(Space::State), of(Space::Log)] {
-            self.flush(keyspace)?;
-            if keyspace.disk_space() <= COMPACTED_BYTES_MAX && !self.is_stopping() {
-                keyspace.major_compact()?;
+    fn merge(&mut self) {
+        if self
+            .compaction_due
+            .take_if(|due| *due <= SystemClock.now().mono)
+            .is_some()
+        {
+            for space in Space::ALL {
+                self.change(|engine| engine.merge_all(space, COMPACTED_BYTES_MAX));
             }
+            tracing::info!("compacted the tables after the removal of replicas");
         }
-        for keyspace in [&self.engine.marks, of(Space::Meta), of(Space::Certificates)] {
-            self.flush(keyspace)?;
-        }
-        tracing::info!("freed the disk space of removed replicas");
-        Ok(())
+        self.merging = self.change(Engine::merge);
     }
 
-    /// Flushes the memtable to a table. Waits up to 30 s for the flush.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "runs on a dedicated thread, so blocking is safe"
-    )]
-    fn flush(&self, keyspace: &Keyspace) -> Result<(), fjall::Error> {
-        if self.is_stopping() {
-            return Ok(());
-        }
-        keyspace.rotate_memtable()?;
-        for _ in 0..FLUSH_POLLS_MAX {
-            if keyspace.tree.sealed_memtable_count() == 0 || self.is_stopping() {
-                break;
-            }
-            std::thread::sleep(FLUSH_POLL);
-        }
-        Ok(())
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
+    /// Changes the tables, and returns whether they changed. After a failure, the next batch reports the error.
+    fn change(&self, change: impl FnOnce(&Engine) -> Result<bool, StorageError>) -> bool {
+        self.engine.guard(|| change(&self.engine)) == Ok(true)
     }
 }

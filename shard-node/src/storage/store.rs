@@ -1,27 +1,28 @@
 //! The store of a node: the open batch and the batch in flight, both in memory, on top of a backend.
 
 use super::backend::{Backend, BatchId, Durability, RangeIter, Reader, Space};
-use super::batch::Batch;
+use super::batch::{Batch, get_through, range_through};
 use super::error::StorageError;
 use super::reclaim::Discarded;
 use bytes::Bytes;
 use fulcrum_types::GroupId;
 use std::collections::BTreeSet;
+use std::iter::once;
 use std::sync::Arc;
 
 /// Default limit for applied state that is not written yet, in bytes of keys and values. A restart rebuilds that state
 /// from the log.
 const DEFERRED_BYTES: usize = 8 * 1024 * 1024;
 
-/// Old state of a group that no read can reach any more. Its disk space is freed once the change that replaced it is
-/// durable.
+/// Old state of a group that no read can reach any more. The store frees its disk space once the batch that replaced
+/// the state is durable.
 struct DeadState {
     group: GroupId,
     start: Bytes,
     end: Bytes,
     /// The batch that replaced the state.
     dead_since: BatchId,
-    /// `None` until that batch is durable.
+    /// Tracks the backend's discard of the range. `None` until the batch `dead_since` is durable.
     discarded: Option<Discarded>,
 }
 
@@ -87,9 +88,9 @@ impl Store {
         self.open.set_new(space, key, value);
     }
 
-    /// Declares that a change in the open batch depends on the group's applied state so far. The store then writes the
-    /// change and the state together. For example, a compaction removes log entries, whose effects then exist only in
-    /// the applied state.
+    /// Makes the store write the group's deferred applied state together with the open batch. Call it when a change in
+    /// that batch depends on this state. For example, after a compaction removes log entries, a restart can no longer
+    /// rebuild the state from them.
     pub fn anchor(&mut self, group: GroupId) {
         self.anchored.insert(group);
     }
@@ -99,8 +100,8 @@ impl Store {
         self.open.set(space, key, None);
     }
 
-    /// Sets how durable everything staged so far must become, and returns the batch that writes it. Applied state is
-    /// included only after [`Store::anchor`].
+    /// Sets the required durability of everything staged so far, and returns the batch that will write these changes. A
+    /// group's applied state is covered only if [`Store::anchor`] was called for the group.
     pub fn require(&mut self, durability: Durability) -> BatchId {
         self.open_durability = self.open_durability.max(durability);
         self.open_id
@@ -112,13 +113,16 @@ impl Store {
         self.open_id
     }
 
-    /// Ends an iteration of the event loop. If no batch is in flight, submits the open batch when it requires more than
-    /// `Durability::Lazy` or has too much applied state.
+    /// Ends an iteration of the event loop. Submits the open batch if that batch requires more than `Durability::Lazy`
+    /// or holds too much applied state. Does nothing while another batch is in flight.
     ///
     /// Call it at the end of every iteration, even if the only event was a [`BatchDone`](super::BatchDone).
     pub fn close_iteration(&mut self) -> Option<BatchId> {
-        let waits = self.open_durability == Durability::Lazy && !self.is_overfull();
-        if self.in_flight.is_some() || waits {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        self.backend.maintain();
+        if self.open_durability == Durability::Lazy && !self.is_overfull() {
             return None;
         }
         let id = self.open_id;
@@ -146,9 +150,9 @@ impl Store {
         for group in std::mem::take(&mut self.anchored) {
             batch.take_state(&mut self.open, group);
         }
-        // Move the state of more groups into the batch until the deferred state is below its limit. State above the
-        // limit counts towards `pending_bytes` and can cause requests to be rejected. There may be no later batch to
-        // write it.
+        // Move the state of more groups into the batch until the deferred state is below its limit. This cannot wait
+        // for a later batch, because there may be none. State above the limit counts towards `pending_bytes` and can
+        // cause requests to be rejected.
         while self.is_overfull()
             && let Some(group) = self.open.largest_state()
         {
@@ -194,8 +198,9 @@ impl Store {
         }
     }
 
-    /// Schedules a key range of a group's state to be discarded once everything staged so far is durable. The caller
-    /// must still delete the records, but only after [`Store::is_discarding`] returns false.
+    /// Schedules a discard of a key range of a group's state. It starts once everything staged so far is durable.
+    /// A discard only frees disk space and may leave records in the range. The caller must wait until
+    /// [`Store::is_discarding`] returns false, and then delete those records.
     pub(super) fn discard(&mut self, group: GroupId, (start, end): (Bytes, Bytes)) {
         let dead_since = self.require(Durability::Synced);
         self.dead.push(DeadState {
@@ -207,8 +212,8 @@ impl Store {
         });
     }
 
-    /// Whether the backend has yet to finish discarding the group's old state. Until it has, the caller must not delete
-    /// that state's records.
+    /// Whether a discard of the group's old state is scheduled or running. A discard only frees disk space. The caller
+    /// must still delete the records, but only after this returns false.
     pub(super) fn is_discarding(&mut self, group: GroupId) -> bool {
         self.dead
             .retain(|dead| !dead.discarded.as_ref().is_some_and(Discarded::is_done));
@@ -217,19 +222,11 @@ impl Store {
 
     /// Records that all records of a group are deleted, so that their disk space can be freed.
     pub(super) fn removed(&mut self) {
-        if let Some(marker) = self.backend.removal_marker() {
-            for space in Space::ALL {
-                self.put(space, marker.clone(), Bytes::new());
-            }
-            // The marker's key falls under group 0. Anchor that group, so that the store writes the marker now instead
-            // of deferring it like applied state.
-            self.anchor(GroupId::ZERO);
-        }
         self.removed_with = Some(self.require(Durability::Written));
     }
 
     /// Bytes not yet written to disk. Callers reject requests when this number grows too large, which happens if the
-    /// disk stalls. Deferred state counts only above its limit.
+    /// disk stalls. Of the deferred state, only the bytes above its limit are counted.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let deferred = self.open.bytes_in(Space::State).min(self.deferred_max);
@@ -240,20 +237,20 @@ impl Store {
     /// prevents the engine from freeing the data.
     #[must_use]
     pub fn snapshot_of(&self, group: GroupId) -> StoreSnapshot {
-        self.snapshot_with(self.open.of(group))
+        self.snapshot_with(self.open.of(group), Some(group))
     }
 
     /// Returns a view of all groups that later changes do not affect.
     #[cfg(test)]
     pub(super) fn snapshot(&self) -> StoreSnapshot {
-        self.snapshot_with(self.open.clone())
+        self.snapshot_with(self.open.clone(), None)
     }
 
-    fn snapshot_with(&self, open: Batch) -> StoreSnapshot {
+    fn snapshot_with(&self, open: Batch, group: Option<GroupId>) -> StoreSnapshot {
         StoreSnapshot {
             open,
             in_flight: self.in_flight.as_ref().map(|(_, batch)| batch.clone()),
-            backend: self.backend.snapshot(),
+            backend: self.backend.snapshot(group),
         }
     }
 
@@ -270,12 +267,12 @@ impl Store {
 impl Reader for Store {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        get_through(&self.open, flying, &*self.backend, space, key)
+        get_through(once(&self.open).chain(flying), &*self.backend, space, key)
     }
 
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
         let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        range_through(&self.open, flying, &*self.backend, space, start, end)
+        range_through(once(&self.open).chain(flying), &*self.backend, space, start, end)
     }
 }
 
@@ -288,41 +285,21 @@ pub struct StoreSnapshot {
 
 impl Reader for StoreSnapshot {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get_through(&self.open, self.in_flight.as_deref(), &*self.backend, space, key)
+        get_through(
+            once(&self.open).chain(self.in_flight.as_deref()),
+            &*self.backend,
+            space,
+            key,
+        )
     }
 
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        range_through(&self.open, self.in_flight.as_deref(), &*self.backend, space, start, end)
+        range_through(
+            once(&self.open).chain(self.in_flight.as_deref()),
+            &*self.backend,
+            space,
+            start,
+            end,
+        )
     }
-}
-
-fn get_through<R: Reader + ?Sized>(
-    open: &Batch,
-    in_flight: Option<&Batch>,
-    backend: &R,
-    space: Space,
-    key: &[u8],
-) -> Result<Option<Bytes>, StorageError> {
-    if let Some(change) = open.change(space, key) {
-        return Ok(change.clone());
-    }
-    if let Some(change) = in_flight.and_then(|batch| batch.change(space, key)) {
-        return Ok(change.clone());
-    }
-    backend.get(space, key)
-}
-
-fn range_through<'a, R: Reader + ?Sized>(
-    open: &'a Batch,
-    in_flight: Option<&'a Batch>,
-    backend: &'a R,
-    space: Space,
-    start: &[u8],
-    end: &[u8],
-) -> RangeIter<'a> {
-    let mut below = backend.range(space, start, end);
-    if let Some(batch) = in_flight {
-        below = batch.over(space, start, end, below);
-    }
-    open.over(space, start, end, below)
 }

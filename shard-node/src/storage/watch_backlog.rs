@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 /// Approximate distance between two marks, in bytes.
 const MARK_BYTES: u64 = 64 * 1024;
-/// How many extra entries a compaction may drop, beyond the number of entries that it compacts.
+/// A compaction that advances the log's base by `n` entries drops at most `n + MORE_AT_A_TIME` backlog entries.
 const MORE_AT_A_TIME: u64 = 4_096;
 
 /// Tracks the log records that are kept before the log's base.

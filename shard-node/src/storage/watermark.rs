@@ -1,4 +1,4 @@
-//! The watermark: a file next to the store with the number of the last synced batch.
+//! The watermark: a file next to the journal with the number of the last synced batch.
 //!
 //! The writer overwrites the file in place after each sync, but does not sync the file. The stored number can therefore
 //! be too low, but never too high. [`journal`](super::journal) explains its use.
@@ -7,7 +7,8 @@ use super::directory::Directory;
 use super::error::StorageError;
 use super::journal::checksum;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::FileExt;
 
 const NAME: &str = "synced";
 
@@ -18,7 +19,7 @@ pub(super) struct Watermark {
 }
 
 impl Watermark {
-    /// Opens or creates the watermark file. A new file holds 0, which means that no batch is known to be synced.
+    /// Opens or creates the file. A new file has the number 0.
     pub(super) fn open(directory: &Directory) -> Result<Self, StorageError> {
         let path = directory.file(NAME);
         let tag = directory.tag();
@@ -39,16 +40,15 @@ impl Watermark {
         Ok(Watermark { file, tag, through })
     }
 
-    /// Number of the last batch known to be synced.
+    /// The stored batch number.
     pub(super) fn through(&self) -> u64 {
         self.through
     }
 
-    /// Records that all batches through `number` are synced.
+    /// Stores `number`, unless the stored number is higher.
     pub(super) fn raise(&mut self, number: u64) -> io::Result<()> {
         if number > self.through {
-            self.file.rewind()?;
-            self.file.write_all(&encode(self.tag, number))?;
+            self.file.write_all_at(&encode(self.tag, number), 0)?;
             self.through = number;
         }
         Ok(())

@@ -31,7 +31,8 @@ impl Entries {
     pub(super) fn received(&mut self, group: GroupId, epoch: Epoch, traced: &[Traced], now: Mono) {
         for (index, sent_by) in traced {
             let known = self.entries.get(&(group, *index));
-            // An entry of a newer epoch at the same index is a different entry.
+            // Skip entries that are already traced or exceed the limit. An entry from a newer epoch at a traced index
+            // is a different entry, so it gets a new trace.
             if known.is_some_and(|entry| entry.epoch >= epoch) || self.entries.len() >= FOLLOWED {
                 continue;
             }
@@ -65,8 +66,8 @@ impl Entries {
         }
     }
 
-    /// Drops entries that were never acknowledged, without recording a span. Their primary has given up, or other
-    /// entries have replaced them.
+    /// Drops the traces of entries that were not acknowledged within `ACK_TIMEOUT`, without recording a span. The
+    /// primary has given up on these entries, or other entries have replaced them.
     pub(super) fn expire(&mut self, now: Mono) {
         self.entries.retain(|_, entry| now.since(entry.received) < ACK_TIMEOUT);
     }

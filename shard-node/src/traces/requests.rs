@@ -49,8 +49,8 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct RequestSpans {
     followed: HashMap<RequestId, Followed>,
-    /// Traced log entries by group and index. If the response is sent before all backups have acknowledged an entry,
-    /// the entry stays here until they have.
+    /// Traced log entries by group and index. An entry stays in this map until all backups have acknowledged it, even
+    /// if the response was sent earlier.
     places: BTreeMap<(GroupId, Index), TracedWrite>,
     /// Number of event loop iterations so far.
     iteration: u64,

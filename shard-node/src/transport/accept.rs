@@ -2,7 +2,7 @@
 //!
 //! A link belongs to one incarnation of its sender. After the sender restarts and opens a new link, messages on its old
 //! links are obsolete. Replicas would reject these messages because of their old boot id. The receiver therefore closes
-//! an old link when the link's next batch arrives.
+//! an old link when the next batch arrives on that link.
 
 use super::message::message_from_wire;
 use super::{LocalPeer, Network};

@@ -71,7 +71,7 @@ async fn address_of(peer: NodeId, map: &mut watch::Receiver<Arc<ClusterMap>>) ->
         tracing::warn!(
             %peer,
             "a peer replica is on a node that is not in the cluster map; start that node, or wait \
-             until the replica is rebuilt elsewhere (`fulcrum placement show`: rebuild_after)"
+             until the replica is rebuilt elsewhere (see rebuild_after in `fulcrum placement show`)"
         );
     }
     let map = map.wait_for(is_known).await.ok()?;

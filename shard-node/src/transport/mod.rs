@@ -10,7 +10,7 @@
 //! node that has taken over the address. Keep-alive pings detect a peer that disappears. The sender then reconnects to
 //! the address in its current cluster map, with increasing delays.
 //!
-//! Before the sender introduces itself, `fulcrum_common::tls` checks its certificate.
+//! `fulcrum_common::tls` checks the sender's certificate before the sender's first message.
 
 mod accept;
 mod link;

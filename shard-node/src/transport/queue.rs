@@ -1,8 +1,8 @@
 //! Bounded queue of messages to one peer. When it is full, the oldest message is dropped.
 //!
 //! The replication protocol retransmits lost messages, and newer messages are more useful than older ones. Dropping the
-//! oldest therefore keeps a slow link useful. Without a connection, the queue keeps only the last 64 messages, because
-//! older ones would be outdated after a reconnect.
+//! oldest therefore keeps a slow link useful. While the peer is disconnected, the queue keeps only the last 64
+//! messages, because older ones would be outdated after a reconnect.
 
 use bytes::Bytes;
 use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
@@ -210,7 +210,8 @@ mod tests {
         let depth = queue.depth();
         assert_eq!((depth.messages, depth.dropped), (1, 3));
         assert_eq!(queue.state().messages[0].group, 4);
-        // The queue keeps a single message that exceeds its byte limit. Otherwise such a message could never be sent.
+        // The queue keeps a message that by itself exceeds the queue's byte limit. Otherwise such a message could never
+        // be sent.
         queue.push(message(5, 1000));
         assert_eq!(queue.depth().messages, 1);
     }

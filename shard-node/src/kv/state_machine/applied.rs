@@ -1,4 +1,5 @@
-//! Position and size of the applied state. They are written in the same batch as the effects of the entry.
+//! Position and size of the applied state. Both are written in the same storage batch as the effects of the applied
+//! entry.
 
 use super::value::{Content, ValueRecord};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, read_applied, state_key, state_range};

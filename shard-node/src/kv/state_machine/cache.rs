@@ -3,21 +3,45 @@
 //! The cache has a young and an old generation. A hit in the old generation moves the record to the young generation.
 //! When the young generation is full, it replaces the old generation, whose records are dropped. The cache never
 //! changes a result.
+//!
+//! A key and its encoded record share one allocation, so a hit costs few misses in the processor's cache.
 
-use super::value::{Content, ValueRecord};
-use bytes::Bytes;
 use foldhash::fast::RandomState;
-use std::collections::HashMap;
+use hashbrown::HashTable;
+use std::hash::BuildHasher;
 
-/// The record of a key, or `None` if the key has none.
-type Cached = Option<ValueRecord>;
+/// Estimated overhead of an entry in bytes. It covers the entry's bucket in the hash table, a share of the empty
+/// buckets, and the allocator's bookkeeping.
+const ENTRY_BYTES: usize = 80;
 
-/// Keys are hashed with a random seed per process. This is fast, and collisions cannot be predicted.
-type CacheSegment = HashMap<Bytes, Cached, RandomState>;
+struct Entry {
+    hash: u64,
+    key_length: usize,
+    /// The key, followed by the record.
+    bytes: Box<[u8]>,
+}
 
+impl Entry {
+    fn is_of(&self, key: &[u8]) -> bool {
+        &self.bytes[..self.key_length] == key
+    }
+
+    fn record(&self) -> &[u8] {
+        &self.bytes[self.key_length..]
+    }
+
+    /// Estimated size in bytes.
+    fn size(&self) -> usize {
+        self.bytes.len() + ENTRY_BYTES
+    }
+}
+
+/// Cache of encoded records by key. An empty record means that the store has no record for the key.
 pub(super) struct Cache {
-    young: CacheSegment,
-    old: CacheSegment,
+    young: HashTable<Entry>,
+    old: HashTable<Entry>,
+    /// Has a random seed, so that clients cannot predict collisions.
+    hasher: RandomState,
     young_bytes: usize,
     /// Size limit of one generation, in bytes.
     budget: usize,
@@ -27,14 +51,16 @@ impl Cache {
     /// Creates a cache of approximately `bytes`. Zero disables it.
     pub(super) fn new(bytes: usize) -> Self {
         Cache {
-            young: CacheSegment::default(),
-            old: CacheSegment::default(),
+            young: HashTable::new(),
+            old: HashTable::new(),
+            hasher: RandomState::default(),
             young_bytes: 0,
             budget: bytes / 2,
         }
     }
 
-    /// Changes the size limit. If the young generation exceeds the new limit, it replaces the old generation.
+    /// Changes the size limit. If the young generation exceeds the new limit, it becomes the old generation, and the
+    /// previous old generation is dropped.
     pub(super) fn resize(&mut self, bytes: usize) {
         self.budget = bytes / 2;
         if self.young_bytes > self.budget {
@@ -47,118 +73,85 @@ impl Cache {
         self.young_bytes = 0;
     }
 
-    pub(super) fn get(&mut self, key: &[u8]) -> Option<Cached> {
-        if let Some(found) = self.young.get(key) {
-            return Some(found.clone());
+    /// Calls `read` with the record of a key, if the key is cached.
+    pub(super) fn get<T>(&mut self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        let hash = self.hasher.hash_one(key);
+        if let Some(entry) = self.young.find(hash, |entry| entry.is_of(key)) {
+            return Some(read(entry.record()));
         }
-        let (key, found) = self.old.remove_entry(key)?;
-        self.insert(key, found.clone());
+        let (entry, _) = self.old.find_entry(hash, |entry| entry.is_of(key)).ok()?.remove();
+        let found = read(entry.record());
+        self.add(entry);
         Some(found)
     }
 
-    /// Adds the result of a read.
-    pub(super) fn insert(&mut self, key: Bytes, record: Cached) {
-        let size = size(&key, &record);
-        if size > self.budget / 8 {
-            return;
+    /// Loads the entries of these keys into the processor's cache. The processor overlaps these loads, whereas the
+    /// lookups that follow would wait for one load after the other.
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let hashes = keys.map(|key| self.hasher.hash_one(key));
+        let entries = hashes.filter_map(|hash| self.young.find(hash, |entry| entry.hash == hash));
+        for entry in entries.collect::<Vec<_>>() {
+            let middle = entry.bytes.get(entry.bytes.len() / 2);
+            std::hint::black_box([entry.bytes.first(), middle, entry.bytes.last()].map(Option::<&u8>::copied));
         }
-        if self.young_bytes + size > self.budget {
+    }
+
+    /// Adds the record of a key that is not cached.
+    pub(super) fn insert(&mut self, key: &[u8], record: &[u8]) {
+        if key.len() + record.len() + ENTRY_BYTES <= self.budget / 8 {
+            self.add(Entry {
+                hash: self.hasher.hash_one(key),
+                key_length: key.len(),
+                bytes: [key, record].concat().into(),
+            });
+        }
+    }
+
+    fn add(&mut self, entry: Entry) {
+        if self.young_bytes + entry.size() > self.budget {
             self.age();
         }
-        self.young_bytes += size;
-        let (key, record) = side_by_side(&key, record);
-        if let Some(replaced) = self.young.insert(key.clone(), record) {
-            self.young_bytes -= self::size(&key, &replaced);
-        }
+        self.young_bytes += entry.size();
+        self.young.insert_unique(entry.hash, entry, |entry| entry.hash);
     }
 
     /// Updates the record of a key after a write, but only if the key is cached.
-    pub(super) fn update(&mut self, key: &[u8], record: impl FnOnce() -> ValueRecord) {
-        let in_young = self.young.remove_entry(key);
-        if let Some((key, replaced)) = &in_young {
-            self.young_bytes -= size(key, replaced);
-        }
-        let known = in_young.or_else(|| self.old.remove_entry(key));
-        if let Some((key, _)) = known {
-            self.insert(key, Some(record()));
+    pub(super) fn update(&mut self, key: &[u8], record: &[u8]) {
+        let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.is_of(key));
+        if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
+            entry.bytes[key.len()..].copy_from_slice(record);
+        } else if self.forget(key) {
+            self.insert(key, record);
         }
     }
 
-    pub(super) fn forget(&mut self, key: &[u8]) {
-        if let Some((key, replaced)) = self.young.remove_entry(key) {
-            self.young_bytes -= size(&key, &replaced);
+    /// Removes a key. Returns whether it was cached.
+    pub(super) fn forget(&mut self, key: &[u8]) -> bool {
+        let hash = self.hasher.hash_one(key);
+        if let Ok(found) = self.young.find_entry(hash, |entry| entry.is_of(key)) {
+            self.young_bytes -= found.remove().0.size();
+            return true;
         }
-        self.old.remove(key);
+        let found = self.old.find_entry(hash, |entry| entry.is_of(key));
+        found.map(|found| found.remove()).is_ok()
     }
-}
-
-/// Largest value that `side_by_side` copies, in bytes. Copying larger values would cost more than it saves.
-const SMALL: usize = 1024;
-
-/// Copies key and value into one allocation. Comparing the key then also loads the start of the value into the
-/// processor's cache.
-fn side_by_side(key: &Bytes, record: Cached) -> (Bytes, Cached) {
-    let (version, value, expires_at_ms) = match record {
-        Some(ValueRecord {
-            version,
-            content: Content::Value { value, expires_at_ms },
-        }) if value.len() <= SMALL => (version, value, expires_at_ms),
-        record => return (key.clone(), record),
-    };
-    let mut both = Vec::with_capacity(key.len() + value.len());
-    both.extend_from_slice(key);
-    both.extend_from_slice(&value);
-    let mut key_and_value = Bytes::from(both);
-    let key = key_and_value.split_to(key.len());
-    let content = Content::Value {
-        value: key_and_value,
-        expires_at_ms,
-    };
-    (key, Some(ValueRecord { version, content }))
-}
-
-/// Estimated overhead of an entry in bytes: free slots of the map, the record, and the allocator.
-const ENTRY_BYTES: usize = 260;
-
-/// Estimated size of an entry, in bytes.
-fn size(key: &Bytes, record: &Cached) -> usize {
-    let value = match record {
-        Some(ValueRecord {
-            content: Content::Value { value, .. },
-            ..
-        }) => value.len(),
-        _ => 0,
-    };
-    key.len() + value + ENTRY_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::Version;
 
-    fn record(version: u64) -> ValueRecord {
-        let content = Content::Value {
-            value: Bytes::from_static(b"v"),
-            expires_at_ms: 0,
-        };
-        ValueRecord {
-            version: Version(version),
-            content,
-        }
-    }
-
-    fn key(n: u32) -> Bytes {
-        Bytes::from(n.to_be_bytes().to_vec())
+    fn get(cache: &mut Cache, key: &[u8]) -> Option<Vec<u8>> {
+        cache.get(key, <[u8]>::to_vec)
     }
 
     #[test]
     fn the_cache_stays_within_its_limit_and_keeps_hot_records() {
         let mut cache = Cache::new(100_000);
-        cache.insert(key(0), Some(record(1)));
-        for n in 1..10_000 {
-            cache.insert(key(n), Some(record(1)));
-            assert!(cache.get(&key(0)).is_some(), "the hot key was dropped at {n}");
+        cache.insert(b"hot", b"v");
+        for n in 1..10_000u32 {
+            cache.insert(&n.to_be_bytes(), b"v");
+            assert!(get(&mut cache, b"hot").is_some(), "the hot key was dropped at {n}");
         }
         assert!(cache.young.len() + cache.old.len() <= 100_000 / ENTRY_BYTES);
     }
@@ -166,16 +159,20 @@ mod tests {
     #[test]
     fn a_write_updates_a_cached_record_in_either_generation() {
         let mut cache = Cache::new(10_000);
-        cache.insert(key(0), Some(record(1)));
-        cache.old = std::mem::take(&mut cache.young);
-        cache.young_bytes = 0;
-        cache.update(&key(0), || record(2));
-        assert_eq!(cache.get(&key(0)), Some(Some(record(2))));
-        cache.update(&key(0), || record(3));
-        assert_eq!(cache.get(&key(0)), Some(Some(record(3))));
-        cache.forget(&key(0));
-        assert_eq!(cache.get(&key(0)), None);
-        cache.update(&key(0), || record(4));
-        assert_eq!(cache.get(&key(0)), None, "a write must not add a key to the cache");
+        cache.insert(b"k", b"1");
+        cache.age();
+        for record in ["2", "3", "longer", ""] {
+            cache.update(b"k", record.as_bytes());
+            assert_eq!(get(&mut cache, b"k"), Some(record.into()));
+        }
+        cache.update(b"k", &[0; 1_000]);
+        assert_eq!(
+            get(&mut cache, b"k"),
+            None,
+            "a record that is too large must remove the old one"
+        );
+        cache.update(b"k", b"4");
+        assert_eq!(get(&mut cache, b"k"), None, "a write must not add a key to the cache");
+        assert_eq!(cache.young_bytes, 0);
     }
 }

@@ -19,6 +19,8 @@ impl StateMachine {
         moment: Moment,
         requests: &[WriteRequest],
     ) -> Result<ApplyOutcome, StorageError> {
+        let ops = requests.iter().flat_map(|request| &request.ops);
+        self.cache.prefetch(ops.map(|op| &op.key[..]));
         let mut results = Vec::with_capacity(requests.len());
         // Index of the request's first write within the entry.
         let mut first = 0;
@@ -43,7 +45,7 @@ impl StateMachine {
     }
 }
 
-/// Converts the outcome into the result of a request with `ops` writes.
+/// Converts `outcome` into the result of one write request. `ops` is the number of writes in that request.
 fn answer(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, RequestError> {
     match outcome {
         ApplyOutcome::Written(outcomes) | ApplyOutcome::Repeated(outcomes) if outcomes.len() == ops => Ok(outcomes),

@@ -1,9 +1,9 @@
 //! Consistent cuts for backups, as replicated state.
 //!
 //! **Guarantees.** A group is paused from its `Pause` entry to its `Resume` entry. In between, it prepares and commits
-//! no new transactions. A commit is decided before the pause or not at all. Plain writes, aborts and resolves continue.
-//! The log alone shows whether the pause lasted until `Resume`. A pause expires at a fixed replicated time, and
-//! `Resume` reports whether it was applied before the expiry.
+//! no new transactions. A transaction therefore cannot be decided as committed during the pause. Plain writes, aborts
+//! and resolves continue. The log alone shows whether the pause lasted until `Resume`. A pause expires at a fixed
+//! replicated time, and `Resume` reports whether it was applied before the expiry.
 //!
 //! **Protocol.** [`StateMachine::cut`] applies a step. The state machine checks [`StateMachine::is_paused`] before each
 //! prepare or commit. It keeps a record of the last cut only, and this record makes repeated steps idempotent. [`page`]

@@ -70,11 +70,11 @@ impl StateMachine {
         };
         let replaced = size_of(&key, Some(&record));
         match record.content {
-            // The tombstone keeps the version of the value. A reader that saw the expired key as absent therefore sees
-            // the same state after the removal.
+            // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
+            // absent key with that version both before and after the removal.
             //
-            // If a log entry writes a key twice, both writes have the same version. `at_ms` may then be the obsolete
-            // expiry time of the first write, so compare the expiry times too.
+            // If a log entry writes a key twice, both writes have the same version. `at_ms` may be the obsolete expiry
+            // time of the first write, so compare the expiry times as well as the versions.
             Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms => {}
             Content::Value { .. } => {
                 self.bury(store, &key, replaced, version, now);
@@ -123,8 +123,9 @@ pub(super) struct DueEntry {
     pub(super) value: Bytes,
 }
 
-/// Returns up to `most` entries that are due at `now`. The index must have no entries before `from_ms`. Starting at
-/// `from_ms` avoids deleted entries, which the storage engine must skip one by one until compaction removes them.
+/// Returns up to `most` entries that are due at `now`. The index must have no live entries before `from_ms`. The scan
+/// starts at `from_ms` to avoid earlier deleted entries. The storage engine would have to skip these one by one until
+/// compaction removes them.
 pub(super) fn due(
     reader: &impl Reader,
     place: Place,

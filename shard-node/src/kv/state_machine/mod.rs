@@ -13,7 +13,7 @@
 //! - An expired value becomes invisible immediately. Later log entries remove expired values, a bounded number per
 //!   entry.
 //! - Some effects do not show in the command: a failed condition, a retry, an expiry. The state machine stores them as
-//!   an annotation of the entry. [`changes_of`] reads both.
+//!   an annotation of the entry. [`changes_of`] reads the command and the annotation.
 //! - A write to a key that a transaction has locked is *blocked* as a whole and changes nothing.
 //!
 //! The module `transactions` documents transactions. The module `cut` documents the consistent cuts for backups.
@@ -68,15 +68,17 @@ const SWEEP_PER_ENTRY: usize = 64;
 /// never change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// How long an outcome is kept after its client id was issued, in replicated time.
+    /// How long the retry table keeps a write's outcome. The period starts when the writer's client id was issued, not
+    /// when the write was applied. It is measured in replicated time.
     pub retention: Duration,
-    /// How long a tombstone is kept. This must be at least twice the longest transaction.
+    /// How long a tombstone is kept. This must be at least twice the maximum transaction age.
     pub tombstones: Duration,
     /// Maximum number of outcomes kept for one client.
     pub outcomes_per_client: usize,
     /// Maximum number of clients in the retry table.
     pub clients: usize,
-    /// Approximate size limit of the retry table, in bytes. A single request may exceed it.
+    /// Approximate size limit of the retry table, in bytes. The last accepted request may take the table above the
+    /// limit.
     pub retry_bytes: usize,
     /// Maximum age of a transaction, from its begin to its decision.
     pub max_transaction_age: Duration,
@@ -189,7 +191,10 @@ pub enum ApplyRejection {
     #[error("the retry table of the group is full")]
     RetryTableFull,
     /// The transaction's begin time is too far in the future.
-    #[error("the begin time of the transaction is too far in the future; nothing was applied; use a new client id")]
+    #[error(
+        "the begin time of the transaction is too far in the future; nothing was applied; request a new client id and \
+         compute the begin time from its issue time"
+    )]
     TransactionOfTheFuture,
     /// Another transaction has used the id.
     #[error("transaction id {0} was already used for another transaction")]
@@ -245,7 +250,7 @@ pub enum ApplyError {
         error: CommandError,
     },
     /// The entry is not the next one.
-    #[error("cannot apply log entry {found}: the next entry is {due}")]
+    #[error("cannot apply log entry {found}: expected entry {due}")]
     OutOfOrder {
         /// The expected index.
         due: Index,
@@ -385,8 +390,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies writes that share one idempotency key and one lock check. `first` is the index of the first write within
-    /// the entry.
+    /// Applies writes that share one idempotency key and one lock check. A log entry can hold the writes of several
+    /// requests. `first` is the number of writes that precede `ops` in the entry.
     fn write(
         &mut self,
         store: &mut Store,
@@ -480,24 +485,23 @@ impl StateMachine {
     }
 
     fn read_record(&mut self, reader: &impl Reader, key: &Bytes) -> Result<Option<ValueRecord>, StorageError> {
-        if let Some(known) = self.cache.get(key) {
-            return Ok(known);
-        }
-        let found = reader.get(Space::State, &self.value_key(key))?;
-        let record = found
-            .map(ValueRecord::decode)
-            .transpose()
-            .map_err(|e| damaged("value", e))?;
-        // Copy the key, because it may be a slice of a much larger buffer.
-        self.cache.insert(Bytes::copy_from_slice(key), record.clone());
-        Ok(record)
+        let encoded = match self.cache.get(key, Bytes::copy_from_slice) {
+            Some(known) => Some(known).filter(|known| !known.is_empty()),
+            None => {
+                let found = reader.get(Space::State, &self.value_key(key))?;
+                self.cache.insert(key, found.as_deref().unwrap_or_default());
+                found
+            }
+        };
+        let record = encoded.map(ValueRecord::decode).transpose();
+        record.map_err(|e| damaged("value", e))
     }
 
     /// Writes the record of a key. `replaced` is the size of its previous record.
     fn write_record(&mut self, store: &mut Store, key: &Bytes, replaced: DataSize, record: &ValueRecord) {
         self.applied.size.replace(replaced, size_of(key, Some(record)));
         let encoded = record.encode();
-        self.cache.update(key, || record.backed_by(&encoded));
+        self.cache.update(key, &encoded);
         store.put(Space::State, self.value_key(key), encoded);
     }
 }

@@ -23,6 +23,13 @@ impl StateMachine {
         self.applied.time
     }
 
+    /// Makes the following reads of these keys faster.
+    pub fn prefetch(&self, keys: &[Bytes]) {
+        if keys.len() > 1 {
+            self.cache.prefetch(keys.iter().map(|key| &key[..]));
+        }
+    }
+
     /// Returns the value of a key.
     pub fn get(&mut self, store: &Store, key: &Bytes) -> Result<Option<Versioned>, StorageError> {
         let at = self.time();

@@ -1,8 +1,9 @@
 //! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
 //! twice.
 //!
-//! The table drops an outcome and rejects retries of its request under the same condition: issue time + retention <
-//! replicated time. Both checks use the time in the log, so a clock error cannot cause a request to be applied twice.
+//! One condition decides both when the table drops an outcome and when it rejects retries of that request: `issue
+//! time + retention < replicated time`. Both checks use the time in the log, so a clock error cannot cause a request to
+//! be applied twice.
 //!
 //! A client can have several requests in flight. The table therefore keeps all outcomes above the client's low-water
 //! mark, and rejects requests below the mark.
@@ -149,7 +150,8 @@ impl RetryTable {
         if client.kept.contains_key(&key.sequence) {
             return Ok(Seen::Before(read_outcome(reader, place, key)?));
         }
-        // Outcomes below the low-water mark of this request will be dropped, so they do not count.
+        // Recording this request will drop the outcomes below its low-water mark, so those outcomes do not count
+        // towards the limits.
         let kept = if client.kept.len() < limits.outcomes_per_client {
             client.kept.len()
         } else {
@@ -203,8 +205,8 @@ impl RetryTable {
             let taken = OUTCOME_BYTES + record.len();
             known.kept.insert(key.sequence, taken);
             self.bytes += taken;
-            // `put_new` is safe, because `check` has established that the key is new. Most outcomes are then dropped
-            // before they reach the disk.
+            // `put_new` is safe, because `check` has established that the key is new. With `put_new`, an outcome that
+            // is dropped before its batch is written never reaches the disk. This applies to most outcomes.
             store.put_new(Space::State, place.outcome(key.client, key.sequence), record);
         }
         self.changed.insert(key.client);
@@ -283,8 +285,7 @@ impl RetryTable {
     }
 }
 
-/// Whether a request's client id has expired. This one check decides both when outcomes are dropped and when requests
-/// are rejected.
+/// Whether a request's client id has expired. The table uses this same check to drop outcomes and to reject requests.
 fn is_expired(issued_at_ms: u64, limits: &Limits, now: ReplicatedTime) -> bool {
     issued_at_ms.saturating_add(limits.retention_ms()) < now.0
 }

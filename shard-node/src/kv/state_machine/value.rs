@@ -45,25 +45,6 @@ impl ValueRecord {
         }
     }
 
-    /// Returns a copy of the record whose value points into `encoded`. Caching the original value could keep a large
-    /// message buffer in memory.
-    pub(super) fn backed_by(&self, encoded: &Bytes) -> Self {
-        let content = match &self.content {
-            Content::Value { value, expires_at_ms } => {
-                let value = encoded.slice(encoded.len() - value.len()..);
-                Content::Value {
-                    value,
-                    expires_at_ms: *expires_at_ms,
-                }
-            }
-            Content::Tombstone => Content::Tombstone,
-        };
-        ValueRecord {
-            version: self.version,
-            content,
-        }
-    }
-
     pub(super) fn encode(&self) -> Bytes {
         match &self.content {
             Content::Value { value, expires_at_ms } => {

@@ -18,7 +18,8 @@ struct Transfer {
     from: usize,
     to: usize,
     amount: i64,
-    /// If true, the transaction transfers no money and instead writes a memo key in the other group.
+    /// If true, the transaction transfers no money. Instead, it writes the memo key of the participant that is not the
+    /// home group.
     memo: bool,
     waits: BTreeMap<u64, Participant>,
     step: Step,
@@ -28,7 +29,8 @@ struct Transfer {
 
 enum Step {
     Reading(BTreeMap<GroupId, Observed>),
-    /// The group that is not the home group is preparing. The field holds the prepare to send to the home group next.
+    /// The participant that is not the home group is preparing. The field holds the prepare that the coordinator sends
+    /// to the home group afterwards.
     Preparing(PrepareRequest),
     Committing,
     Deciding,

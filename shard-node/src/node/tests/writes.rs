@@ -6,7 +6,8 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Effect, Header, Input, LogChange, Message, Proposal, ProposalError};
 use fulcrum_types::*;
 
-/// A script for the fake core. It appends all proposed commands to the log from index 1 in epoch 1, as disk write 1.
+/// A script for the fake core. It appends all proposed commands to the log in epoch 1, starting at index 1. The disk
+/// write has `WriteId(1)`.
 fn order(_: Now, input: Input) -> Vec<Effect> {
     let Input::Propose { commands } = input else {
         return Vec::new();

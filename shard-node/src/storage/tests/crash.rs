@@ -1,13 +1,13 @@
 //! Crash tests. The store must keep a prefix of the batches, including every batch that was reported as synced.
 
-use super::mirror::{open_fjall, owner};
+use super::mirror::{open_disk, owner};
 use crate::storage::testing::Random;
 use crate::storage::*;
 use bytes::Bytes;
 use fulcrum_types::GroupId;
 use std::sync::Arc;
 
-fn number(n: u64) -> Bytes {
+pub(super) fn number(n: u64) -> Bytes {
     Bytes::copy_from_slice(&n.to_be_bytes())
 }
 
@@ -121,7 +121,7 @@ fn applied_state_alone_is_written_only_by_a_flush() {
 #[test]
 fn a_dropped_store_loses_only_unsubmitted_changes() {
     let directory = tempfile::tempdir().unwrap();
-    let (backend, clean, done) = open_fjall(directory.path());
+    let (backend, clean, done) = open_disk(directory.path());
     assert!(clean);
     let mut store = Store::new(Box::new(backend));
     for n in 1..=20 {
@@ -132,21 +132,21 @@ fn a_dropped_store_loses_only_unsubmitted_changes() {
     }
     stage(&mut store, 21, Durability::Lazy);
     drop(store);
-    let (backend, clean, _) = open_fjall(directory.path());
+    let (backend, clean, _) = open_disk(directory.path());
     assert!(!clean);
     let store = Store::new(Box::new(backend));
     assert_eq!(prefix(&store), 20);
     store.close().unwrap();
-    assert!(open_fjall(directory.path()).1);
+    assert!(open_disk(directory.path()).1);
 }
 
 #[test]
 fn a_data_directory_stays_locked_while_a_snapshot_exists() {
     let directory = tempfile::tempdir().unwrap();
-    let (backend, _, _done) = open_fjall(directory.path());
-    let snapshot = backend.snapshot();
+    let (backend, _, _done) = open_disk(directory.path());
+    let snapshot = backend.snapshot(None);
     drop(backend);
-    let again = || FjallBackend::open(directory.path(), &owner(), FjallOptions::default(), Arc::new(|_| {}));
+    let again = || DiskBackend::open(directory.path(), &owner(), DiskOptions::default(), Arc::new(|_| {}));
     assert!(
         matches!(again(), Err(StorageError::Locked { .. })),
         "a snapshot must keep the directory locked"

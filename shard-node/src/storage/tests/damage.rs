@@ -2,18 +2,19 @@
 
 use super::crash::{prefix, stage};
 use super::files;
-use super::mirror::{open_fjall, owner};
+use super::mirror::{Model, open_disk, open_with, owner};
 use crate::storage::directory::Directory;
-use crate::storage::journal::repair;
+use crate::storage::engine::Engine;
+use crate::storage::journal::{Journal, Recovered};
 use crate::storage::testing::Random;
-use crate::storage::watermark::Watermark;
 use crate::storage::*;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use tempfile::TempDir;
+
+/// A limit so small that [`closed`] writes tables.
+const CHECKPOINT_BYTES: u64 = 64 * 1024;
 
 /// A store after a crash. `ends` holds the end offset of each batch in the journal.
 struct Ended {
@@ -23,11 +24,11 @@ struct Ended {
 }
 
 fn ended(batches: &[Durability]) -> Ended {
-    let directory = tempfile::tempdir().unwrap();
-    let (backend, _, done) = open_fjall(directory.path());
+    let directory = files::temporary();
+    let (backend, _, done) = open_disk(directory.path());
     let mut store = Store::new(Box::new(backend));
     let mut ends = Vec::new();
-    let journal = files::journal(directory.path());
+    let journal = directory.path().join(files::JOURNALS[0]);
     for (n, durability) in (1..).zip(batches) {
         let id = stage(&mut store, n, *durability);
         store.close_iteration();
@@ -50,10 +51,14 @@ impl Ended {
         self.directory.path()
     }
 
-    /// Deletes the watermark file. This simulates the worst case of a power loss, in which no write of the watermark
-    /// reached the disk.
-    fn forget_watermark(&self) {
-        fs::remove_file(self.path().join("synced")).unwrap();
+    /// Copies the store. A successful open empties the journal, so each case of a test needs its own copy.
+    fn copy(&self) -> Ended {
+        let directory = files::copy(self.path());
+        Ended {
+            journal: directory.path().join(files::JOURNALS[0]),
+            directory,
+            ends: self.ends.clone(),
+        }
     }
 
     fn bytes(&self) -> Vec<u8> {
@@ -61,15 +66,22 @@ impl Ended {
     }
 
     fn damage(&self, change: impl FnOnce(&mut Vec<u8>)) {
-        let mut bytes = self.bytes();
-        change(&mut bytes);
-        fs::write(&self.journal, bytes).unwrap();
+        files::edit(&self.journal, change);
     }
 
     fn open(&self) -> Result<u64, StorageError> {
-        let (backend, clean) = open(self.path())?;
+        let (backend, clean, _done) = open_with(self.path(), CHECKPOINT_BYTES)?;
         assert!(!clean);
         Ok(prefix(&Store::new(Box::new(backend))))
+    }
+
+    /// Opens the store, writes and syncs batch `n`, and crashes.
+    fn write(&self, n: u64) {
+        let (backend, _, done) = open_disk(self.path());
+        let mut store = Store::new(Box::new(backend));
+        stage(&mut store, n, Durability::Synced);
+        store.close_iteration();
+        assert_eq!(done.recv().unwrap().result, Ok(()));
     }
 
     /// Tries twice to open the store. Asserts that each attempt fails with an error that names the journal, and changes
@@ -88,18 +100,6 @@ impl Ended {
     }
 }
 
-fn open(path: &Path) -> Result<(FjallBackend, bool), StorageError> {
-    FjallBackend::open(path, &owner(), small(), Arc::new(|_| {}))
-}
-
-/// Options with memtables so small that the engine writes tables.
-fn small() -> FjallOptions {
-    FjallOptions {
-        memtable_bytes: 64 * 1024,
-        ..FjallOptions::default()
-    }
-}
-
 const UNSYNCED_TAIL: [Durability; 6] = [
     Durability::Synced,
     Durability::Synced,
@@ -112,13 +112,13 @@ const UNSYNCED_TAIL: [Durability; 6] = [
 #[test]
 fn a_torn_tail_is_truncated_to_the_last_complete_batch() {
     for (last, whole) in [(5, 4), (6, 5)] {
-        let store = ended(&UNSYNCED_TAIL[..last]);
-        let intact = store.bytes();
+        let intact = ended(&UNSYNCED_TAIL[..last]);
         for seed in 0..6 {
+            let store = intact.copy();
             let mut random = Random::new(seed);
             let (start, end) = (store.ends[last - 2], store.ends[last - 1]);
             let torn = start + random.below((end - start) as u64) as usize;
-            fs::write(&store.journal, &intact[..torn]).unwrap();
+            store.damage(|bytes| bytes.truncate(torn));
             assert_eq!(store.open().unwrap(), whole, "{last} batches, truncated at byte {torn}");
         }
     }
@@ -147,14 +147,18 @@ fn writes_continue_after_a_truncation() {
     let torn = store.ends[4] - 1;
     store.damage(|bytes| bytes.truncate(torn));
     for n in 5..8 {
-        let (backend, _, done) = open_fjall(store.path());
-        let mut open = Store::new(Box::new(backend));
-        stage(&mut open, n, Durability::Synced);
-        open.close_iteration();
-        assert_eq!(done.recv().unwrap().result, Ok(()));
-        drop(open);
+        store.write(n);
         assert_eq!(store.open().unwrap(), n);
     }
+}
+
+/// The new batch 1 has the size and the offset of the damaged one. The old batch 2 would directly follow it.
+#[test]
+fn an_intact_batch_after_a_damaged_one_does_not_return_after_new_writes() {
+    let store = ended(&[Durability::Written; 3]);
+    store.damage(|bytes| bytes[100..200].fill(0));
+    store.write(1);
+    assert_eq!(store.open().unwrap(), 1);
 }
 
 #[test]
@@ -163,8 +167,8 @@ fn a_store_with_damaged_synced_batches_does_not_open() {
     let (start, end) = (store.ends[1], store.ends[2]);
     store.damage(|bytes| bytes[start..end].fill(0));
     store.assert_refused("a synced batch in the middle is missing");
-    store.forget_watermark();
-    store.assert_refused("the marks of later batches must reveal the loss");
+    files::forget_synced(store.path());
+    store.assert_refused("the headers of later batches must reveal the loss");
 }
 
 #[test]
@@ -177,39 +181,6 @@ fn the_watermark_reveals_missing_synced_batches() {
     store.damage(|bytes| *bytes = kept);
     store.damage(|bytes| bytes[start + 30] ^= 4);
     store.assert_refused("the last batch was synced");
-}
-
-/// The engine starts a new journal when the current one grows large. Every older journal was synced completely.
-#[test]
-fn an_incomplete_batch_in_an_older_journal_is_an_error() {
-    let store = ended(&[Durability::Written; 5]);
-    let (whole, middle) = (store.bytes(), store.ends[2]);
-    let finished = |bytes: &[u8]| {
-        fs::write(&store.journal, bytes).unwrap();
-        fs::write(store.journal.with_file_name("1.jnl"), &whole[middle..]).unwrap();
-        let (directory, _) = Directory::open(store.path(), &owner()).unwrap();
-        repair(&directory, &mut Watermark::open(&directory).unwrap())
-    };
-    assert!(matches!(
-        finished(&whole[..middle - 1]),
-        Err(StorageError::CorruptStore { .. })
-    ));
-    assert_eq!(finished(&[&whole[..middle], &[0; 5000]].concat()), Ok(()));
-    assert_eq!(store.open().unwrap(), 5);
-}
-
-#[test]
-fn a_missing_batch_between_two_journals_is_detected() {
-    let store = ended(&[Durability::Synced; 5]);
-    store.forget_watermark();
-    let whole = store.bytes();
-    let second = store.journal.with_file_name("1.jnl");
-    fs::write(&store.journal, &whole[..store.ends[1]]).unwrap();
-    fs::write(&second, &whole[store.ends[2]..]).unwrap();
-    match store.open() {
-        Err(StorageError::CorruptStore { file, .. }) => assert_eq!(Path::new(&file), second),
-        other => panic!("{other:?}"),
-    }
 }
 
 #[test]
@@ -230,40 +201,30 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         let mut bytes = whole.clone();
         bytes[at] ^= 1 + (at % 255) as u8;
         fs::write(&store.journal, &bytes).unwrap();
-        let mut watermark = Watermark::open(&directory).unwrap();
-        let repaired = repair(&directory, &mut watermark);
-        let left = store.bytes().len();
-        // Damage at these offsets hits the engine's sequence number in the last synced batch. It may go undetected if
-        // it increases the number, but it loses no data.
-        let grown = (store.ends[2] + 5..store.ends[2] + 13).contains(&at);
-        match repaired {
-            Ok(()) => {
-                assert!(at >= synced || grown, "damage to synced byte {at} was not detected");
-                let kept = if at < store.ends[4] { synced } else { store.ends[4] };
-                assert!(
-                    left >= kept,
-                    "byte {at}: the journal was truncated to {left} bytes instead of {kept} or more"
-                );
+        match Journal::recover(&directory, 0) {
+            Ok(Recovered { changes, journal }) => {
+                assert!(at >= synced, "damage to synced byte {at} was not detected");
+                let kept: usize = if at < store.ends[4] { 4 } else { 5 };
+                assert_eq!(journal.last(), kept as u64, "byte {at}");
+                // Each batch adds one record, and all batches set the same counter.
+                assert_eq!(changes.len(), kept + 1, "byte {at}");
             }
             Err(StorageError::CorruptStore { .. }) => {
                 assert!(at < synced, "damage to unsynced byte {at} must not be an error");
-                assert_eq!(left, whole.len(), "byte {at}: the journal was changed");
+                assert!(store.bytes() == bytes, "byte {at}: the journal was changed");
             }
             Err(other) => panic!("byte {at}: {other}"),
         }
     }
 }
 
-/// Creates a store with tables and journals, closes it cleanly, and returns its content.
-fn closed(directory: &Path) -> BTreeMap<(Space, Bytes), Bytes> {
-    let mut model = BTreeMap::new();
+/// Creates a store with tables and a journal, closes it cleanly, and returns its content. Each tree gets three tables.
+/// That is too few for a merge, so every run creates the same tables.
+fn closed(path: &Path) -> Model {
+    let mut model = Model::new();
     let mut random = Random::new(11);
-    for _ in 0..3 {
-        let (sender, done) = std::sync::mpsc::channel();
-        let notifier: Notifier = Arc::new(move |d| {
-            let _ = sender.send(d);
-        });
-        let (backend, _) = FjallBackend::open(directory, &owner(), small(), notifier).unwrap();
+    for _ in 0..2 {
+        let (backend, _, done) = open_with(path, CHECKPOINT_BYTES).unwrap();
         let mut store = Store::new(Box::new(backend));
         for _ in 0..40 {
             for _ in 0..25 {
@@ -284,17 +245,19 @@ fn closed(directory: &Path) -> BTreeMap<(Space, Bytes), Bytes> {
         }
         store.close().unwrap();
     }
-    for path in files::all(directory) {
-        if path.extension().is_some_and(|e| e == "jnl") {
-            files::trim(&path);
-        }
+    for name in files::JOURNALS {
+        files::trim(&path.join(name));
     }
+    // Opening the trees deletes their outdated table lists, whose number depends on timing.
+    let (directory, _) = Directory::open(path, &owner()).unwrap();
+    directory.mark_clean().unwrap();
+    drop(Engine::open(directory, DiskOptions::default()).unwrap());
     model
 }
 
 /// Reads everything. Each read must return the written data or an error.
-fn check(path: &Path, model: &BTreeMap<(Space, Bytes), Bytes>, how: &str) -> Result<(), StorageError> {
-    let (backend, _) = open(path)?;
+fn check(path: &Path, model: &Model, how: &str) -> Result<(), StorageError> {
+    let (backend, _, _done) = open_with(path, CHECKPOINT_BYTES)?;
     for space in Space::ALL {
         let mut expected = model.iter().filter(|((s, _), _)| *s == space);
         for record in backend.range(space, &[], &[]) {
@@ -315,8 +278,9 @@ fn check(path: &Path, model: &BTreeMap<(Space, Bytes), Bytes>, how: &str) -> Res
 
 #[test]
 fn random_damage_never_causes_wrong_reads() {
-    let intact = tempfile::tempdir().unwrap();
+    let intact = files::temporary();
     let model = closed(intact.path());
+    check(files::copy(intact.path()).path(), &model, "no damage").unwrap();
     let victims: Vec<_> = files::all(intact.path())
         .into_iter()
         .map(|path| path.strip_prefix(intact.path()).unwrap().to_owned())
@@ -324,8 +288,7 @@ fn random_damage_never_causes_wrong_reads() {
     let (mut harmless, mut refused) = (0, 0);
     for seed in 0..200 {
         let mut random = Random::new(seed);
-        let copy = tempfile::tempdir().unwrap();
-        files::copy(intact.path(), copy.path());
+        let copy = files::copy(intact.path());
         let victim = &victims[random.below(victims.len() as u64) as usize];
         let how = files::damage(&copy.path().join(victim), &mut random);
         let how = format!("seed {seed}: {} {how}", victim.display());

@@ -3,6 +3,15 @@
 use crate::storage::testing::Random;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+
+/// The names of the journal's files. After an open, batches go to the first.
+pub(super) const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
+
+/// Creates a temporary directory, in memory if possible. Opening a store takes dozens of fsyncs.
+pub(super) fn temporary() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempfile::tempdir().unwrap())
+}
 
 /// Returns all files below a directory, sorted.
 pub(super) fn all(directory: &Path) -> Vec<PathBuf> {
@@ -19,7 +28,25 @@ pub(super) fn all(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-pub(super) fn copy(from: &Path, to: &Path) {
+/// Copies a data directory that is not in use.
+pub(super) fn copy(directory: &Path) -> TempDir {
+    let copy = temporary();
+    copy_into(directory, copy.path());
+    copy
+}
+
+/// Replaces a file or folder in the directory `to` with its copy from the directory `from`.
+pub(super) fn restore(from: &Path, to: &Path, name: &str) {
+    let (from, to) = (from.join(name), to.join(name));
+    if from.is_dir() {
+        fs::remove_dir_all(&to).unwrap();
+        copy_into(&from, &to);
+    } else {
+        fs::copy(from, to).unwrap();
+    }
+}
+
+fn copy_into(from: &Path, to: &Path) {
     for path in all(from) {
         let target = to.join(path.strip_prefix(from).unwrap());
         fs::create_dir_all(target.parent().unwrap()).unwrap();
@@ -27,20 +54,26 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Returns the newest journal.
-pub(super) fn journal(directory: &Path) -> PathBuf {
-    let files = all(&directory.join("store"));
-    let journals = files.into_iter().filter(|p| p.extension().is_some_and(|e| e == "jnl"));
-    journals.max().expect("the store must have a journal")
+/// Changes the content of a file.
+pub(super) fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).unwrap();
+    change(&mut bytes);
+    fs::write(path, bytes).unwrap();
 }
 
-/// Truncates a journal's preallocated space to 100 bytes. Small files make the tests faster.
-pub(super) fn trim(journal: &Path) -> usize {
-    let bytes = fs::read(journal).unwrap();
-    let written = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
-    let file = fs::File::options().write(true).open(journal).unwrap();
-    file.set_len(written as u64 + 100).unwrap();
-    written
+/// Deletes the file `synced`. This simulates the worst case of a power loss, in which no write of that file reached the
+/// disk.
+pub(super) fn forget_synced(directory: &Path) {
+    fs::remove_file(directory.join("synced")).unwrap();
+}
+
+/// Truncates the zeros at the end of a journal file to 400 bytes, which is more than any value in these tests. Small
+/// files make the tests faster.
+pub(super) fn trim(journal: &Path) {
+    edit(journal, |bytes| {
+        let written = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
+        bytes.truncate(written + 400);
+    });
 }
 
 /// Damages a file in one of several random ways. Returns a description.

@@ -1,14 +1,13 @@
 //! A full disk, tested on a small real file system.
 
 use super::crash::prefix;
-use super::mirror::owner;
+use super::mirror::open_with;
 use crate::storage::*;
 use bytes::Bytes;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 const NAME: &str = "storage::tests::full::a_full_disk_is_reported_and_loses_no_acknowledged_write";
@@ -40,15 +39,7 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
 }
 
 fn open(path: &Path) -> Result<(Store, Receiver<BatchDone>), StorageError> {
-    let options = FjallOptions {
-        memtable_bytes: 1024 * 1024,
-        ..FjallOptions::default()
-    };
-    let (sender, done) = channel();
-    let notifier: Notifier = Arc::new(move |d| {
-        let _ = sender.send(d);
-    });
-    let (backend, _) = FjallBackend::open(path, &owner(), options, notifier)?;
+    let (backend, _, done) = open_with(path, 1024 * 1024)?;
     Ok((Store::new(Box::new(backend)), done))
 }
 

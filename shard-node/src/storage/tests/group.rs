@@ -197,7 +197,7 @@ fn applied_entries_count_as_committed_after_the_state_is_lost() {
     let mut opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|hard| hard.commit), Some(Index(20)));
     assert_eq!(self::machine(&store, &opened.storage).applied(), Applied::default());
-    // After the state is dropped, nothing counts as committed.
+    // `DropState` also resets the applied index, so no entry counts as committed afterwards.
     change(
         &mut opened.storage,
         &mut store,

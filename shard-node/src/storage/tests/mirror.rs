@@ -1,12 +1,21 @@
 //! Runs random operations on both backends. Every read must return the same result.
 
+use super::files;
 use crate::storage::testing::Random;
 use crate::storage::*;
 use bytes::Bytes;
-use fulcrum_types::NodeId;
+use fulcrum_types::{GroupId, NodeId};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+/// The expected content of a store.
+pub(super) type Model = BTreeMap<(Space, Bytes), Bytes>;
+
+/// A backend, whether its directory was closed cleanly, and the results of its batches.
+type OpenedDisk = (DiskBackend, bool, Receiver<BatchDone>);
 
 pub(super) fn owner() -> DataDirectoryOwner {
     DataDirectoryOwner {
@@ -15,19 +24,28 @@ pub(super) fn owner() -> DataDirectoryOwner {
     }
 }
 
-pub(super) fn open_fjall(path: &Path) -> (FjallBackend, bool, Receiver<BatchDone>) {
+pub(super) fn open_disk(path: &Path) -> OpenedDisk {
+    open_with(path, DiskOptions::default().checkpoint_bytes).unwrap()
+}
+
+pub(super) fn open_with(path: &Path, checkpoint_bytes: u64) -> Result<OpenedDisk, StorageError> {
+    let options = DiskOptions {
+        checkpoint_bytes,
+        compact_after: Duration::from_millis(10),
+        ..DiskOptions::default()
+    };
     let (sender, done) = channel();
     let notifier: Notifier = Arc::new(move |d| {
         let _ = sender.send(d);
     });
-    let (backend, clean) = FjallBackend::open(path, &owner(), FjallOptions::default(), notifier).unwrap();
-    (backend, clean, done)
+    let (backend, clean) = DiskBackend::open(path, &owner(), options, notifier)?;
+    Ok((backend, clean, done))
 }
 
 /// A test backend that mirrors every operation to the disk and memory backends. A batch is complete once both have
 /// written it.
 struct Mirror {
-    disk: FjallBackend,
+    disk: DiskBackend,
     disk_done: Receiver<BatchDone>,
     memory: MemoryBackend,
     notifier: Notifier,
@@ -92,14 +110,17 @@ impl Backend for Mirror {
         self.memory.submit(id, batch, sync);
         (self.notifier)(done);
     }
-    fn snapshot(&self) -> Box<dyn Reader + Send> {
-        Box::new(MirrorView {
-            disk: self.disk.snapshot(),
-            memory: self.memory.snapshot(),
-        })
+
+    fn maintain(&mut self) {
+        self.disk.maintain();
+        self.memory.maintain();
     }
-    fn removal_marker(&self) -> Option<Bytes> {
-        None
+
+    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
+        Box::new(MirrorView {
+            disk: self.disk.snapshot(group),
+            memory: self.memory.snapshot(group),
+        })
     }
 
     fn close(self: Box<Self>) -> Result<(), StorageError> {
@@ -108,8 +129,8 @@ impl Backend for Mirror {
     }
 }
 
-fn open_mirror(path: &Path, memory: &MemoryDisk) -> (Store, Receiver<BatchDone>) {
-    let (disk, _, disk_done) = open_fjall(path);
+fn open_mirror(path: &Path, memory: &MemoryDisk, checkpoint_bytes: u64) -> (Store, Receiver<BatchDone>) {
+    let (disk, _, disk_done) = open_with(path, checkpoint_bytes).unwrap();
     let (memory, _) = memory.open(Arc::new(|_| {}));
     let (sender, done) = channel();
     let notifier: Notifier = Arc::new(move |d| {
@@ -130,7 +151,7 @@ fn key(random: &mut Random) -> Bytes {
     Bytes::from(format!("key{:02}", random.below(60)))
 }
 
-fn check_all(reader: &impl Reader, model: &std::collections::BTreeMap<(Space, Bytes), Bytes>) {
+fn check_all(reader: &impl Reader, model: &Model) {
     for space in Space::ALL {
         let found: Vec<_> = reader.range(space, &[], &[]).map(Result::unwrap).collect();
         let expected: Vec<_> = model
@@ -142,22 +163,29 @@ fn check_all(reader: &impl Reader, model: &std::collections::BTreeMap<(Space, By
     }
 }
 
+/// Each seed runs dozens of checkpoints, and the merges that follow them. The last three snapshots stay in use.
 #[test]
 fn both_backends_agree_with_a_map_at_every_step() {
     for seed in 0..4 {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = files::temporary();
         let memory = MemoryDisk::immediate();
-        let mut model = std::collections::BTreeMap::new();
+        let mut model = Model::new();
         let mut random = Random::new(seed);
-        let (mut store, mut done) = open_mirror(directory.path(), &memory);
+        let checkpoint_bytes = 64 * seed;
+        let (mut store, mut done) = open_mirror(directory.path(), &memory, checkpoint_bytes);
+        let mut snapshots: VecDeque<(StoreSnapshot, Model)> = VecDeque::new();
         for step in 0..1500u64 {
             let space = Space::ALL[random.below(4) as usize];
             let key = key(&mut random);
             match random.below(12) {
                 0..5 => {
                     let value = Bytes::from(format!("value{step}"));
-                    store.put(space, key.clone(), value.clone());
-                    model.insert((space, key), value);
+                    let is_new = model.insert((space, key.clone()), value.clone()).is_none();
+                    if is_new && random.below(2) == 0 {
+                        store.put_new(space, key, value);
+                    } else {
+                        store.put(space, key, value);
+                    }
                 }
                 5..7 => {
                     store.delete(space, key.clone());
@@ -181,19 +209,32 @@ fn both_backends_agree_with_a_map_at_every_step() {
                     store.put(space, key.clone(), Bytes::from_static(b"later"));
                     model.insert((space, key), Bytes::from_static(b"later"));
                     check_all(&snapshot, &before);
+                    snapshots.push_front((snapshot, before));
+                    snapshots.truncate(3);
                 }
                 11 if random.below(60) == 0 => {
                     while done.try_recv().is_ok() {}
                     store.close().unwrap();
-                    (store, done) = open_mirror(directory.path(), &memory);
+                    // Snapshots keep the directory locked.
+                    while let Some((snapshot, before)) = snapshots.pop_back() {
+                        check_all(&snapshot, &before);
+                    }
+                    (store, done) = open_mirror(directory.path(), &memory, checkpoint_bytes);
                 }
                 _ => {
                     let expected = model.get(&(space, key.clone())).cloned();
                     assert_eq!(store.get(space, &key).unwrap(), expected);
+                    for (snapshot, before) in &snapshots {
+                        let expected = before.get(&(space, key.clone())).cloned();
+                        assert_eq!(snapshot.get(space, &key).unwrap(), expected);
+                    }
                 }
             }
             if step % 50 == 0 {
                 check_all(&store, &model);
+                for (snapshot, before) in &snapshots {
+                    check_all(snapshot, before);
+                }
             }
         }
         check_all(&store, &model);
@@ -202,8 +243,20 @@ fn both_backends_agree_with_a_map_at_every_step() {
 
 #[test]
 fn ranges_have_an_exclusive_end_and_may_be_empty() {
-    let directory = tempfile::tempdir().unwrap();
-    let (mut store, done) = open_mirror(directory.path(), &MemoryDisk::immediate());
+    let directory = files::temporary();
+    let memory = MemoryDisk::immediate();
+    let check = |store: &Store| {
+        let keys = |start: &[u8], end: &[u8]| {
+            store
+                .range(Space::State, start, end)
+                .map(|r| r.unwrap().0)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(keys(b"a", b"c"), ["a"]);
+        assert_eq!(keys(b"b", b""), ["c"]);
+        assert!(keys(b"c", b"a").is_empty());
+    };
+    let (mut store, done) = open_mirror(directory.path(), &memory, 1024);
     for key in ["a", "b", "c"] {
         store.put(Space::State, key.into(), Bytes::new());
     }
@@ -211,13 +264,9 @@ fn ranges_have_an_exclusive_end_and_may_be_empty() {
     assert_eq!(done.recv().unwrap().id, id);
     store.persisted(id);
     store.delete(Space::State, "b".into());
-    let keys = |start: &[u8], end: &[u8]| {
-        store
-            .range(Space::State, start, end)
-            .map(|r| r.unwrap().0)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(keys(b"a", b"c"), ["a"]);
-    assert_eq!(keys(b"b", b""), ["c"]);
-    assert!(keys(b"c", b"a").is_empty());
+    check(&store);
+    store.close().unwrap();
+    // After a restart, the records are in the tables.
+    let (store, _done) = open_mirror(directory.path(), &memory, 1024);
+    check(&store);
 }

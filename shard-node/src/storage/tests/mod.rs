@@ -1,5 +1,7 @@
 //! Tests the guarantees of the store on both backends.
 
+mod batch;
+mod checkpoint;
 mod crash;
 mod damage;
 mod files;

@@ -222,7 +222,8 @@ fn replayed_changes_produce_the_state() {
                             random_op(&mut random, key)
                         })
                         .collect();
-                    // Some requests repeat an idempotency key, possibly with other writes. They must change nothing.
+                    // Some requests reuse an earlier idempotency key, possibly with different writes. Such requests
+                    // must change nothing.
                     sequence += u64::from(random.below(5) > 0);
                     writes(request(sequence, 1000, 0), ops)
                 }

@@ -14,7 +14,7 @@ use fulcrum_types::{
     Vote,
 };
 
-/// Replicated time of most commands.
+/// The replicated time at which the tests apply most commands.
 const T: u64 = 1_000_000;
 const MAX_AGE: u64 = 30_000;
 
@@ -30,7 +30,7 @@ fn participant(group: u64) -> Participant {
     Participant::new(1, group)
 }
 
-/// Returns the id of a transaction that began `n` ms after `T`. A smaller number is an older transaction.
+/// Returns the id of a transaction that began `n` ms after `T`. A smaller `n` gives an older transaction.
 pub(super) fn id(n: u64) -> TransactionId {
     TransactionId::new(T + n, 1, n)
 }

@@ -37,8 +37,8 @@ impl StateMachine {
             Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. }) | None => {}
         }
         let cause = match self.age(id, moment.time) {
-            // The transaction may have committed, and its record may have been removed since. `Expired` is therefore
-            // the only correct cause.
+            // The transaction is older than the maximum transaction age. It may have committed, and its record may have
+            // been removed since. `Expired` is therefore the only correct cause.
             Age::Past => AbortCause::Expired,
             Age::Now | Age::Future => asked.cause,
         };
@@ -92,7 +92,7 @@ impl StateMachine {
     }
 }
 
-/// Returns home group and fingerprint if this group is only a participant of the transaction.
+/// Returns the transaction's home group and fingerprint if the record shows that another group is the home group.
 fn home_elsewhere(record: &TransactionRecord) -> Option<(Participant, Fingerprint)> {
     match record {
         TransactionRecord::Prepared(prepared) => Some((prepared.home, prepared.fingerprint)),

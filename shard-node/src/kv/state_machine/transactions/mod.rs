@@ -5,20 +5,21 @@
 //! a decision releases a prepared transaction. Every command may be retried at any time, and a retry is answered from
 //! the recorded state.
 //!
-//! **Protocol.** Each transaction has one [`record`] per group, which the commands change. `docs/transactions.md` lists
-//! all commands and states. A prepare takes all locks of its part or none ([`locks`]), and stores its writes as
-//! [`intents`]. When the commit is known, the intents become values. Their version is the index of the prepare.
+//! **Protocol.** Each transaction has one [`record`] per group, and transaction commands change that record.
+//! `docs/transactions.md` lists all commands and states. A prepare takes all locks of its part or none ([`locks`]), and
+//! stores its writes as [`intents`]. When the commit is known, the intents become values. Their version is the index of
+//! the prepare.
 //!
-//! A command that needs a locked key is *blocked*, or rejected if the holder of the lock is older. The state machine
-//! records nothing for a blocked command. One age check decides both when a transaction's record is removed and when
-//! its late commands are rejected ([`sweep`]).
+//! A command that needs a locked key is *blocked*. A prepare is rejected instead if an older transaction holds the
+//! lock. The state machine records nothing for a blocked command. One age check decides both when a transaction's
+//! record is removed and when its late commands are rejected ([`sweep`]).
 //!
 //! Records and intents are stored under their own `StateKind`s, so snapshots and checksums include them. Only the data
 //! that every command needs is in memory ([`table`]): prepared transactions, locks, and commits that are not resolved
 //! everywhere.
 //!
-//! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). They are not
-//! replicated.
+//! **Out of scope.** The primary handles lock waits, timeouts and requests to the home group (`kv`). The state of these
+//! tasks is not replicated.
 
 mod codec;
 mod decide;
@@ -152,8 +153,9 @@ impl StateMachine {
 
     /// Returns an error if a transaction that began at `begun_at_ms` is too old or too far in the future at `now`.
     ///
-    /// For `now`, the time of the last applied entry is enough to detect old transactions. To detect begin times in the
-    /// future, pass the current time, because the applied time does not advance in a group without writes.
+    /// To detect old transactions, the caller can pass the time of the last applied entry as `now`. To detect begin
+    /// times in the future, the caller must pass the current time, because the applied time does not advance in a group
+    /// without writes.
     #[must_use]
     pub fn out_of_time(&self, begun_at_ms: u64, now: ReplicatedTime) -> Option<super::ApplyRejection> {
         let id = TransactionId {

@@ -33,9 +33,9 @@ pub(in crate::kv::state_machine) fn intent(
 /// Returns a home group's decisions for transactions that have intents in the pinned snapshots of other groups.
 ///
 /// The home group keeps the record of a commit while any participant may hold an intent. A missing record therefore
-/// means "not committed". After the maximum transaction age the result is [`CutVerdict::Expired`] instead. The
-/// participant's snapshot can be older than the home group's, and the record may have been removed between the two
-/// snapshots.
+/// means "not committed", but only up to the maximum transaction age. For an older transaction, a missing record gives
+/// [`CutVerdict::Expired`]. The reason is that the participant's snapshot can be older than the home group's, and the
+/// record may have been removed between the two snapshots.
 pub(crate) fn verdicts(
     state: &impl Reader,
     group: GroupId,

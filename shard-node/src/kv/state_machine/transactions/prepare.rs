@@ -1,6 +1,6 @@
 //! Applies prepares and one-group transactions. A one-group transaction takes effect immediately. In a cross-group
-//! transaction, each participant takes its locks and keeps them until the decision. The home group prepares last, after
-//! all other participants. It takes no locks and commits immediately.
+//! transaction, each participant except the home group takes its locks and keeps them until the decision. The home
+//! group prepares last and commits immediately, so it takes no locks.
 //!
 //! The checks run in the order of the table in `docs/transactions.md`. The first one that fails determines the answer.
 
@@ -105,8 +105,8 @@ impl StateMachine {
         Ok(vote(Vote::Decided(decision)))
     }
 
-    /// Prepares a transaction. The prepare is rejected if `give_way` names an older transaction that waits for the same
-    /// lock.
+    /// Prepares a transaction. If `give_way` is set, it names an older transaction to which this prepare must yield,
+    /// and the prepare is rejected.
     pub(in crate::kv::state_machine) fn prepare(
         &mut self,
         store: &mut Store,
@@ -182,7 +182,7 @@ impl StateMachine {
         Ok(decided(decision))
     }
 
-    /// Applies the writes of a part at once.
+    /// Applies the writes of a transaction part directly to the values, without intents.
     fn write_part(&mut self, store: &mut Store, moment: Moment, part: &Part) -> Result<(), StorageError> {
         self.annotation.nothing = false;
         for (number, op) in (0..).zip(writes_of(part)) {
@@ -215,8 +215,9 @@ impl StateMachine {
         });
         let encoded = record.encode();
         self.put_transaction(store, request.id, encoded.clone());
-        // Decode the record that was just encoded, so that the lock keys point into its small buffer. The command's
-        // keys may be slices of a large message, which the locks would keep in memory.
+        // Decode the record that was just encoded, so that the lock keys point into the record's small buffer. The
+        // command's keys may be slices of a large message. Using them as lock keys would keep that whole message in
+        // memory.
         if let TransactionRecord::Prepared(prepared) =
             TransactionRecord::decode(encoded).map_err(|e| crate::kv::state_machine::damaged("transaction", e))?
         {
@@ -303,7 +304,7 @@ impl StateMachine {
     }
 }
 
-/// Answers a prepare from the existing record of its transaction.
+/// Answers a prepare whose transaction already has a record in this group. The record determines the answer.
 fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareRequest) -> ApplyOutcome {
     let fingerprint = match &known {
         TransactionRecord::Prepared(prepared) => Some(prepared.fingerprint),

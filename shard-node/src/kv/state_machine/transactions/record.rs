@@ -13,7 +13,7 @@ use fulcrum_types::{AbortCause, CommittedPart, Decision, Fingerprint, Participan
 pub(super) enum TransactionRecord {
     /// Prepared. Its locks and intents stay until the decision is known.
     Prepared(Prepared),
-    /// Marker of an attempt that can never commit. It was rejected here, or the group learned of the abort.
+    /// Marker of an attempt that can never commit: this group rejected the attempt's prepare, or learned of its abort.
     Refused(AbortCause),
     /// Marker of a committed transaction. Its writes have become values.
     Resolved {

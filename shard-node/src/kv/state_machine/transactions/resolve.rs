@@ -94,8 +94,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Stores a marker for an attempt that can never commit. Past the maximum transaction age no marker is needed,
-    /// because a prepare is then rejected as too old.
+    /// Stores a marker for an attempt that can never commit. An attempt older than the maximum transaction age needs no
+    /// marker, because its prepare is rejected as too old.
     pub(super) fn mark(&mut self, store: &mut Store, moment: Moment, id: TransactionId, cause: AbortCause) {
         if self.age(id, moment.time) == Age::Past {
             return;

@@ -87,8 +87,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Removes the oldest resolved commits while their number exceeds the limit. Only commits past the maximum
-    /// transaction age are removed.
+    /// Removes the records of the oldest fully resolved commits while their number exceeds `Limits::decided`. Only
+    /// records of transactions older than the maximum transaction age are removed.
     fn drop_surplus(&mut self, store: &mut Store, now: ReplicatedTime, most: usize) {
         for _ in 0..most {
             if self.transactions.decided.len() <= self.limits.decided {

@@ -121,8 +121,8 @@ fn a_pinned_snapshot_survives_a_failover_and_a_restart() {
     let second = world.primary();
     assert_ne!(first, second);
     assert_eq!(world.pinned(second, 7, point), rows(&[("a", "1")]));
-    // The crashed replica had not written its applied state to disk. After the restart, it replays the `Pause` entry
-    // and pins the same snapshot.
+    // The replica crashed before it wrote its applied state to disk. After the restart, it replays the `Pause` entry
+    // and pins a snapshot with the same rows as before the crash.
     world.put("a", "2");
     world.start(first);
     world.pass(2_000);
@@ -177,7 +177,7 @@ fn a_replica_pins_a_limited_number_of_snapshots() {
     for (id, point) in (0..).zip(&points) {
         assert_eq!(world.pinned(primary, id, *point), rows(&[("a", "1")]));
     }
-    // A new snapshot can be pinned after one snapshot is released, and again after the remaining snapshots expire.
+    // Releasing one pinned snapshot makes room for a new one. The expiry of the remaining snapshots also makes room.
     world.step(primary, CutStep::End { id: CutId(1) });
     let point = world.pause(99);
     world.resume(99);

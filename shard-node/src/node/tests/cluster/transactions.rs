@@ -79,12 +79,13 @@ fn prepare_at(id: TransactionId, home: Participant, part: Part) -> Operation {
     })))
 }
 
-/// Prepares a transaction with the other group as home group.
+/// Builds a prepare request that names the other group (`elsewhere()`) as the home group.
 fn prepare(id: TransactionId, part: Part) -> Operation {
     prepare_at(id, elsewhere(), part)
 }
 
-/// Commits a transaction with this group as home group. The other group has prepared it.
+/// Builds the home group's prepare, which commits the transaction in this group. The request states that the other
+/// group has already prepared.
 fn commit_here(id: TransactionId, part: Part) -> Operation {
     prepare_at(id, here(), part)
 }
@@ -201,7 +202,7 @@ impl World {
         }
     }
 
-    /// Takes the calls to other groups.
+    /// Removes and returns the in-flight calls to other groups.
     fn calls(&mut self) -> Vec<(NodeId, CallId, Participant, TransactionOperation)> {
         let asked = std::mem::take(&mut self.asked).into_iter();
         let operation = |operation| match operation {

@@ -67,7 +67,8 @@ fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
     assert_eq!(changes(&world), std::slice::from_ref(&others));
 
     world.start(others[0]);
-    // A restarted voter first waits to hear from the third voter, because its own disk could be an older copy.
+    // Allow time for the restarted voter to recover. It first waits to hear from the voter that is still down, because
+    // its own disk could be an older copy.
     world.pass(6_000);
     let led = world.primary();
     assert!(world.ask(led, write(vec![put("a", "3")])).is_ok());

@@ -1,4 +1,4 @@
-//! Watches during failovers, compared with the acknowledged writes.
+//! Tests of watches, also during failovers. The tests compare the reported changes with the acknowledged writes.
 
 use super::*;
 use crate::storage::testing::Random;
@@ -200,7 +200,7 @@ fn a_watch_that_has_seen_a_lost_write_fails_with_history_lost() {
     let mut watch = Watch::new();
     watch.catch_up(&mut world, old);
     let before = watch.cursor;
-    // The backups receive neither this write nor any later message of this node.
+    // The backups receive neither this write nor any later message from the old primary.
     let request = group_request(write(vec![put("lost", "1")]));
     let id = RequestId(9_999);
     world.iterate(old, Event::Request { id, request });
@@ -239,7 +239,7 @@ fn a_watch_behind_the_compacted_log_fails_with_compacted() {
     for n in 0..20 {
         world.ask(primary, write(vec![large(n)])).unwrap();
     }
-    // There was no watch so far, so the group keeps only the log that replication needs.
+    // No client has watched the group so far, so the group keeps only the log that replication needs.
     let compacted = |refused| match refused {
         RequestError::Compacted { after, kept_after, .. } => (after, kept_after),
         other => panic!("{other:?}"),

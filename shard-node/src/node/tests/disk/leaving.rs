@@ -70,7 +70,8 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
     let disk = MemoryDisk::new();
     listed_incarnation(&disk);
     let mut bench = Bench::bare(disk);
-    // A slow member of the metadata store can return an old map first. That map does not place the group here yet.
+    // A slow member of the metadata store can return an old cluster map first. The old map does not place the group on
+    // this node yet, but the node must keep the group's data.
     bench.handle(0, elsewhere(4));
     for ms in 1..5 {
         bench.handle(ms, Event::Tick { disk_healthy: true });
@@ -79,7 +80,8 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
     let placed = map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(5));
     bench.handle(5, Event::Map(Arc::new(placed)));
     assert_eq!(restored(&bench), (DataId(5), vec![Index(1)], Index(0)));
-    // A newer map lets the node delete the data.
+    // A map that is newer than the replica's configuration and places the group elsewhere lets the node delete the
+    // data.
     bench.handle(6, elsewhere(6));
     assert_eq!(bench.node.status().replicas, 0);
     let placed = map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(7));

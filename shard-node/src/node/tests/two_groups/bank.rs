@@ -17,7 +17,7 @@ use std::time::Duration;
 const ME: NodeId = NodeId(1);
 pub(super) const ACCOUNTS: usize = 4;
 pub(super) const OPENING: i64 = 100;
-/// The bit that is set in the ids of requests from another group of the node.
+/// The bit that marks the id of a request as a call between the node's two groups.
 const ASKED: u64 = 1 << 40;
 
 pub(super) type Result<T> = std::result::Result<T, RequestError>;

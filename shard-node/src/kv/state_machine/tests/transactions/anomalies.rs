@@ -122,8 +122,8 @@ fn without_read_locks_write_skew_is_possible() {
 }
 
 /// Two transactions write one key each, and two others read both keys. The readers must not see the writes in opposite
-/// orders. A reader that saw only one write holds its read locks until it commits. The other write cannot take effect
-/// before that.
+/// orders. A reader that saw only one write holds its read locks until it commits. These locks block the write that the
+/// reader has not seen.
 #[test]
 fn long_fork() {
     let mut groups = [Bench::new(Limits::default()), Bench::new(Limits::default())];
@@ -131,13 +131,13 @@ fn long_fork() {
     groups[0].write(T, None, put("x", "1"));
     assert_eq!(groups[0].prepare(id(1), part().read("x", 1)), prepared(2));
     assert_eq!(groups[1].prepare(id(1), part().read("y", 0)), prepared(1));
-    // y can be written only after the first reader commits. The second reader claims to have seen y = 1 and no x, but x
-    // already exists.
+    // y can be written only after the first reader commits.
     assert_eq!(groups[1].write(T, None, put("y", "1")), blocked(id(1)));
     groups.iter_mut().for_each(|group| {
         group.commit(id(1));
     });
     groups[1].write(T, None, put("y", "1"));
+    // The second reader claims to have seen y = 1 and no x. Group 0 refuses its prepare, because x already exists.
     let no = refused(AbortCause::ReadInvalidated { group: GROUP, read: 0 });
     let y = groups[1].version("y");
     assert_eq!(groups[1].prepare(id(2), part().read("y", y)), prepared(5));

@@ -50,7 +50,8 @@ fn a_paused_group_rejects_only_prepares_and_commits() {
     assert_eq!(bench.prepare(id(3), part().put("c", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.prepare_home(id(4), part().put("c", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.transact(T, id(5), part().put("c", "1")), PAUSED_FOR_BACKUP);
-    // The rejected commands left no record. Repeating an earlier prepare returns the same vote.
+    // The commands rejected during the pause left no record. A repeated prepare from before the pause returns its
+    // original vote.
     assert_eq!(bench.count(StateKind::Transaction), 2);
     assert_eq!(bench.prepare(id(1), part().put("a", "1")), prepared(1));
     assert_eq!(bench.commit(id(1)), Resolved::Now);
@@ -117,7 +118,7 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     let mut bench = bench();
     assert_eq!(bench.pause(T, CUT), paused(1, T));
     assert_eq!(bench.pause(T, OTHER), PAUSED_FOR_BACKUP);
-    // Later steps of the rejected backup must not end the first backup's pause.
+    // The `Resume` and `End` steps of the rejected second backup must not end the first backup's pause.
     assert_eq!(bench.resume(T, OTHER), LAPSED);
     assert_eq!(bench.command(T, end(OTHER)), DONE);
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
@@ -134,8 +135,8 @@ fn interleaved_cuts_do_not_confirm_each_others_pauses() {
     assert_eq!(bench.transact(T, id(1), part().put("a", "1")), PAUSED_FOR_BACKUP);
     assert_eq!(bench.pause(T, CUT), PAUSED_FOR_BACKUP);
     assert_eq!(bench.resume(T, OTHER), paused(7, T));
-    // A delayed `Pause` of the first backup starts a new pause at another log position. The position in the `Resume`
-    // answer distinguishes this pause from the backup's first pause.
+    // A delayed `Pause` of the first backup starts a new pause at another log position. The `Resume` answer contains
+    // this position, so the backup can tell the new pause from its original one.
     assert_eq!(bench.pause(T + 1, CUT), paused(13, T + 1));
     assert_eq!(bench.resume(T + 1, OTHER), LAPSED);
     assert_eq!(bench.resume(T + 1, CUT), paused(13, T + 1));
@@ -223,8 +224,8 @@ fn a_home_group_reports_the_commits_in_its_snapshot() {
     let found = ask(&bench, &[id(1), id(2), id(3), id(4)]);
     let not = CutVerdict::NotCommitted;
     assert_eq!(found, [committed, not, not, not]);
-    // The commit record is kept, because some participants have not resolved the commit. A transaction without a record
-    // is reported as `Expired` once it exceeds the maximum transaction age.
+    // After the maximum transaction age, transaction 1 still has its commit record, because some participants have not
+    // resolved the commit. Transaction 4 has no record, so it is reported as `Expired`.
     bench.write(T + MAX_AGE + 10, None, put("c", "1"));
     assert_eq!(ask(&bench, &[id(1), id(4)]), [committed, CutVerdict::Expired]);
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::storage::Reader;
 use fulcrum_types::TransactionState;
 
-/// The store can keep many deleted index entries for a while after a sweep. The next sweep must not scan them again.
-/// The test inserts an index entry with time 0 to represent the deleted entries, and checks that the sweep does not
-/// touch it.
+/// A sweep must not rescan the index entries that earlier sweeps deleted, because the store can keep many of them for a
+/// while. The test inserts an index entry with time 0 to represent the deleted entries, and checks that the sweep does
+/// not touch it.
 #[test]
 fn a_sweep_does_not_scan_before_the_next_due_record() {
     let mut bench = Bench::new(Limits::default());
@@ -174,8 +174,8 @@ fn a_snapshot_contains_intents_and_transaction_records() {
     assert!(source.next_part().unwrap().unwrap().data.len() > 100);
 }
 
-/// Compares a state machine that is reopened after every command with one that is not. Repeating a command must give
-/// the same answer.
+/// Compares a state machine that is reopened after every command with one that is never reopened. A repeated command
+/// must get the same answer as the original.
 #[test]
 fn restarts_and_repeated_commands_change_nothing() {
     for seed in 0..30 {
@@ -271,7 +271,7 @@ fn any_fingerprint(random: &mut Random, id: TransactionId) -> Option<Fingerprint
     }
 }
 
-/// Whether a repeated command got the same decision or vote.
+/// Whether a repeated command got the same decision or vote as the original command.
 fn is_the_same_answer(first: &ApplyOutcome, again: &ApplyOutcome) -> bool {
     use ApplyOutcome as O;
     use TransactionAnswer as A;

@@ -125,8 +125,8 @@ fn a_commit_after_a_recorded_abort_fails() {
     assert_eq!(world.value(primary, "a"), None);
 }
 
-/// The home group's prepare waits for a lock after the other participant has prepared. An abort recorded during that
-/// wait becomes the decision.
+/// The other participant has prepared, and the home group's prepare waits for a lock. An abort that the home group
+/// records during that wait becomes the decision.
 #[test]
 fn an_abort_overtakes_a_commit_that_waits_for_a_lock() {
     let (mut world, primary) = World::settled();
@@ -247,7 +247,8 @@ fn a_silent_home_group_does_not_delay_calls_to_other_home_groups() {
     let of = |home| calls.iter().filter(|(_, _, to, _)| *to == home).count();
     assert_eq!((of(elsewhere()), of(other)), (256, 1));
 
-    // Once the home group answers, the primary sends the calls that it had held back for the remaining transactions.
+    // The limit of 256 calls per home group has held back the calls for the remaining transactions. The primary sends
+    // them once the home group answers the first calls.
     let aborted = || TransactionAnswer::Decision(Decision::Aborted(AbortCause::Abandoned));
     for (node, call, _, _) in calls {
         world.other_answers(node, call, aborted());

@@ -74,7 +74,8 @@ fn a_committed_intent_is_read_before_it_is_resolved() {
     assert!(world.calls().is_empty());
 }
 
-/// Delivers a decision while both backups are down, so that its entry is in the primary's log but not applied.
+/// Delivers a transaction's decision to the primary while both backups are down. The decision's entry is then in the
+/// primary's log but is not applied.
 fn decided_and_not_resolved(reported: impl FnOnce(TransactionId) -> Operation) -> (World, NodeId, TransactionId) {
     let (mut world, primary, id, _) = key_with_intent();
     let backups: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != primary).collect();

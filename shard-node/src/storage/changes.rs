@@ -1,0 +1,272 @@
+//! A map, sorted by key, of one group's changes to one storage `Space` (such as the log or the state).
+//!
+//! Every write passes through this map, and CPU cache misses dominate the cost. The map therefore stores short keys
+//! inline in its tree nodes, and small values in one shared buffer. Most changes need no allocation of their own.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Bound;
+
+/// Length of the group id at the start of a key, in bytes.
+const GROUP_BYTES: usize = 8;
+/// The group id and `Key::head` cover this many bytes of a key.
+const HEAD_END: usize = GROUP_BYTES + 23;
+/// Values up to this many bytes are copied into the buffer.
+const SMALL_BYTES: usize = 512;
+
+/// Returns the first 8 bytes of a key as a big-endian number, which preserves key order.
+pub(super) fn group_of(key: &[u8]) -> u64 {
+    let mut start = [0; GROUP_BYTES];
+    let length = key.len().min(GROUP_BYTES);
+    start[..length].copy_from_slice(&key[..length]);
+    u64::from_be_bytes(start)
+}
+
+/// A key without its group id. The derived order is the order of the keys' bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// 24 bytes, stored as three big-endian numbers. The first 23 are the key's bytes after the group id, padded with
+    /// zeros. The 24th is the key's length, including the group id but not the tail. This length distinguishes a key's
+    /// trailing zeros from the padding.
+    head: (u64, u64, u64),
+    tail: Option<Box<Tail>>,
+}
+
+/// The bytes of a long key after its head.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Tail(Vec<u8>);
+
+impl Key {
+    fn new(key: &[u8]) -> Self {
+        let (start, tail) = key.split_at(key.len().min(HEAD_END));
+        let mut padded = [0; HEAD_END + 1];
+        padded[..start.len()].copy_from_slice(start);
+        padded[HEAD_END] = start.len() as u8;
+        let word = |at: usize| u64::from_be_bytes(padded.as_chunks().0[at]);
+        Key {
+            head: (word(1), word(2), word(3)),
+            tail: (!tail.is_empty()).then(|| Box::new(Tail(tail.into()))),
+        }
+    }
+
+    /// Returns the length of the key without its tail, and the tail.
+    fn parts(&self) -> (usize, &[u8]) {
+        let tail = self.tail.as_ref().map_or(&[][..], |tail| &tail.0);
+        (usize::from(self.head.2 as u8), tail)
+    }
+
+    fn len(&self) -> usize {
+        let (start, tail) = self.parts();
+        start + tail.len()
+    }
+
+    fn to_vec(&self, group: u64) -> Vec<u8> {
+        let words = [group, self.head.0, self.head.1, self.head.2].map(u64::to_be_bytes);
+        let (start, tail) = self.parts();
+        [&words.as_flattened()[..start], tail].concat()
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Change {
+    value: Value,
+    /// Whether the key is absent from all older batches and from the backend. Removing such a key before this batch is
+    /// written drops the change and leaves no tombstone.
+    fresh: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Value {
+    Removed,
+    /// A part of `Changes::small`.
+    Small {
+        start: usize,
+        length: u16,
+    },
+    Large(Box<Bytes>),
+}
+
+impl Value {
+    fn bytes<'a>(&'a self, small: &'a [u8]) -> Option<&'a [u8]> {
+        match self {
+            Value::Removed => None,
+            Value::Small { start, length } => Some(&small[*start..*start + usize::from(*length)]),
+            Value::Large(value) => Some(value),
+        }
+    }
+
+    fn to_bytes(&self, small: &[u8]) -> Option<Bytes> {
+        match self {
+            Value::Large(value) => Some(Bytes::clone(value)),
+            other => other.bytes(small).map(Bytes::copy_from_slice),
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Value::Removed => 0,
+            Value::Small { length, .. } => usize::from(*length),
+            Value::Large(value) => value.len(),
+        }
+    }
+
+    /// Appends a small value to the buffer.
+    fn push(value: &[u8], small: &mut Vec<u8>) -> Self {
+        let start = small.len();
+        small.extend_from_slice(value);
+        let length = value.len() as u16;
+        Value::Small { start, length }
+    }
+}
+
+/// Changes of keys that begin with the same group id. The last change of a key wins.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Changes {
+    by_key: BTreeMap<Key, Change>,
+    /// Buffer that holds the small values. It can also contain stale values that later changes replaced.
+    small: Vec<u8>,
+    bytes: usize,
+}
+
+impl Changes {
+    /// Adds a new value, or a removal if `value` is `None`. `fresh` says that the key does not exist yet.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<Bytes>, fresh: bool) {
+        let value = match value {
+            None => Value::Removed,
+            Some(value) if value.len() <= SMALL_BYTES => Value::push(&value, &mut self.small),
+            Some(value) => Value::Large(Box::new(value)),
+        };
+        self.insert(Key::new(key), Change { value, fresh });
+    }
+
+    /// Merges the changes of `later` into this set. For a key in both sets, the change from `later` wins.
+    pub(super) fn absorb(&mut self, later: Changes) {
+        if self.by_key.is_empty() {
+            *self = later;
+            return;
+        }
+        for (key, mut change) in later.by_key {
+            if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&later.small)) {
+                change.value = Value::push(value, &mut self.small);
+            }
+            self.insert(key, change);
+        }
+    }
+
+    /// Adds a change. If its value is `Value::Small`, that value must be the last one in the `small` buffer.
+    fn insert(&mut self, key: Key, change: Change) {
+        self.bytes += change.value.len();
+        let mut known = match self.by_key.entry(key) {
+            Entry::Vacant(new) => {
+                self.bytes += new.key().len();
+                new.insert(change);
+                return;
+            }
+            Entry::Occupied(known) => known,
+        };
+        self.bytes -= known.get().value.len();
+        let fresh = known.get().fresh;
+        match (&mut known.get_mut().value, change.value) {
+            (_, Value::Removed) if fresh => self.bytes -= known.remove_entry().0.len(),
+            // Move the new value into the place of the old one, so that the buffer does not grow.
+            (Value::Small { start: place, length }, Value::Small { start, length: new }) if new <= *length => {
+                self.small.copy_within(start.., *place);
+                self.small.truncate(start);
+                *length = new;
+            }
+            (old, new) => *old = new,
+        }
+        if self.small.len() > 2 * self.bytes + 8 * SMALL_BYTES {
+            self.drop_replaced_values();
+        }
+    }
+
+    fn drop_replaced_values(&mut self) {
+        let before = std::mem::take(&mut self.small);
+        for change in self.by_key.values_mut() {
+            if let (Value::Small { .. }, Some(value)) = (&change.value, change.value.bytes(&before)) {
+                change.value = Value::push(value, &mut self.small);
+            }
+        }
+    }
+
+    /// Returns the change of a key, if there is one.
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        let change = self.by_key.get(&Key::new(key))?;
+        Some(change.value.to_bytes(&self.small))
+    }
+
+    /// Returns all changes. `group` is the group id of the keys.
+    pub(super) fn all(&self, group: u64) -> impl Iterator<Item = (Vec<u8>, Option<&[u8]>)> {
+        let changes = self.by_key.iter();
+        changes.map(move |(key, change)| (key.to_vec(group), change.value.bytes(&self.small)))
+    }
+
+    /// Returns the changes from `start` (inclusive) to `end` (exclusive). An empty `end` means no end. Otherwise `end`
+    /// must not be less than `start`.
+    pub(super) fn range(
+        &self,
+        group: u64,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
+        let within = |bound: &[u8]| (!bound.is_empty() && group_of(bound) == group).then(|| Key::new(bound));
+        let lower = within(start).map_or(Bound::Unbounded, Bound::Included);
+        let upper = within(end).map_or(Bound::Unbounded, Bound::Excluded);
+        let changes = self.by_key.range((lower, upper));
+        changes.map(move |(key, change)| (key.to_vec(group).into(), change.value.to_bytes(&self.small)))
+    }
+
+    /// Number of changes.
+    pub(super) fn len(&self) -> usize {
+        self.by_key.len()
+    }
+
+    /// Total size of keys and values, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::testing::Random;
+
+    /// Returns a key of group 0 with up to 40 bytes. Most bytes are zero, so that many keys are prefixes of others.
+    fn key(random: &mut Random) -> Vec<u8> {
+        let mut key = vec![0; random.below(41) as usize];
+        if let Some(byte) = key.get_mut(GROUP_BYTES + random.below(32) as usize) {
+            *byte = [0, 1, 255][random.below(3) as usize];
+        }
+        key
+    }
+
+    #[test]
+    fn changes_agree_with_a_map_of_bytes() {
+        let mut random = Random::new(1);
+        let (mut changes, mut model) = (Changes::default(), BTreeMap::new());
+        for _ in 0..300 {
+            let mut later = Changes::default();
+            for _ in 0..random.below(200) {
+                let (key, length) = (key(&mut random), random.below(SMALL_BYTES as u64 + 100) as usize);
+                let value = (random.below(4) > 0).then(|| Bytes::from(vec![random.next() as u8; length]));
+                later.set(&key, value.clone(), false);
+                assert_eq!(later.get(&key), Some(value.clone()));
+                model.insert(Bytes::from(key), value);
+            }
+            changes.absorb(later);
+            let (start, end) = (key(&mut random), key(&mut random));
+            let end = end.max(start.clone());
+            let is_within = |key: &Bytes| *key >= start && (end.is_empty() || *key < end);
+            let expected = model.clone().into_iter().filter(|(key, _)| is_within(key));
+            assert!(changes.range(0, &start, &end).eq(expected), "{start:?} to {end:?}");
+        }
+        let sizes = model
+            .iter()
+            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+        assert_eq!(changes.bytes(), sizes.sum::<usize>());
+        assert!(changes.small.len() <= 2 * changes.bytes() + 8 * SMALL_BYTES);
+    }
+}
