@@ -26,7 +26,7 @@ async fn main() -> Result<(), Error> {
     print_result("order/2", &order(&client, &session, "order/2", "apples", 2).await?);
     print_result("order/1", &order(&client, &session, "order/1", "apples", 1).await?);
 
-    // Any replica that has applied the order's write can serve this session read.
+    // This read uses the session, so any replica that has applied the write of `order/1` can serve it.
     let orders = client.keyspace("orders").in_session(&session);
     let found = orders.get("order/1").at(fulcrum_client::Level::Session).await?;
     println!(

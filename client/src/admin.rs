@@ -209,7 +209,7 @@ pub struct Certificate {
     pub acknowledged_lost: u64,
     /// Number of lost writes that were certainly not acknowledged.
     pub never_acknowledged: u64,
-    /// Last position that the lost and the surviving history have in common. Known only if the extent is known.
+    /// Last log position that the lost and the surviving history have in common. `None` unless `extent_known` is true.
     pub common: Option<LogPosition>,
     /// The lost entries, if requested.
     pub entries: Vec<LostEntry>,
@@ -220,7 +220,7 @@ pub struct Certificate {
 /// A log entry that did not survive a failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostEntry {
-    /// Position in the lost log.
+    /// The position that the entry had in the group's log before the failover.
     pub position: LogPosition,
     /// Whether the entry may have been acknowledged.
     pub acknowledged: bool,
@@ -289,14 +289,16 @@ impl Admin {
     /// Drops a keyspace with all its data, after its transactions have finished.
     ///
     /// # Errors
-    /// No keyspace has this name, or some of its transactions have not finished yet. In the second case, clients can no
-    /// longer use the keyspace. The routers remove its data as soon as its transactions have finished.
+    /// No keyspace has this name, or some of its transactions have not finished yet. In the second case, the drop
+    /// continues: clients can no longer use the keyspace, and the routers remove its data as soon as the transactions
+    /// have finished.
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), Error> {
         self.drop_with(name, false).await
     }
 
-    /// Drops a keyspace with all its data immediately. Use it if groups cannot finish their transactions. These
-    /// transactions keep their locks in other keyspaces until [`Self::end_transaction`] ends them.
+    /// Drops a keyspace with all its data immediately. Use this method if the keyspace's groups cannot finish their
+    /// transactions. Unfinished transactions keep their locks in other keyspaces until [`Self::end_transaction`] ends
+    /// them.
     ///
     /// # Errors
     /// No keyspace has this name.
@@ -369,8 +371,9 @@ impl Admin {
         })
     }
 
-    /// Starts a group from the data of one node, after all members of its in-sync set have lost their data. This may
-    /// lose acknowledged writes. A loss certificate then records the loss.
+    /// Starts a group from the data of one node. Every member of the in-sync set must have lost its data or be on a
+    /// dead node. In `raft` and `paxos`, the remaining voters must be fewer than a majority. This may lose acknowledged
+    /// writes. A loss certificate records the loss.
     ///
     /// # Errors
     /// The group still has data, the node cannot be reached, or the node did not become primary before the deadline.
@@ -403,11 +406,11 @@ impl Admin {
     }
 
     /// Ends a transaction whose decision was lost when [`Self::force_drop_keyspace`] removed its home group. `commit`
-    /// selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`], and fails if
-    /// `commit` is true.
+    /// selects the outcome. For any other transaction, this method acts like [`Self::abort_transaction`] if `commit` is
+    /// false, and fails if `commit` is true.
     ///
     /// # Errors
-    /// A group cannot be reached, or knows that the transaction ended with the other outcome.
+    /// A group cannot be reached, or a group has already recorded the opposite of the requested outcome.
     pub async fn end_transaction(
         &self,
         id: TransactionId,

@@ -52,8 +52,8 @@ impl WriteResult {
         matches!(self.outcome, WriteOutcome::Applied { .. })
     }
 
-    /// The current version of the key: the new version if the write was applied, otherwise the version that failed the
-    /// condition.
+    /// The current version of the key. If the write was applied, this is the new version. Otherwise it is the version
+    /// that the key had when the condition failed.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         match &self.outcome {

@@ -49,9 +49,10 @@ impl Client {
     /// Transactions pause while the cut is made, usually for some milliseconds.
     ///
     /// # Errors
-    /// A group has no primary, or its pause ended before the cut was complete. No cut remains, and the caller can try
-    /// again. If the response was lost ([`RequestError::Unknown`](fulcrum_types::RequestError::Unknown)), the replicas
-    /// discard the cut within 60 s.
+    /// A group has no primary, or a group resumed its transactions before the cut was complete. No cut remains, and the
+    /// caller can try again. If the response was lost
+    /// ([`RequestError::Unknown`](fulcrum_types::RequestError::Unknown)), a cut may exist, and the replicas discard it
+    /// within 60 s.
     pub async fn cut(&self, keyspaces: &[String]) -> Result<Cut, Error> {
         self.cut_as(CutId(random_u64()), keyspaces).await
     }

@@ -179,7 +179,7 @@ impl ClientInner {
                 return Err(retries.out_of_time());
             }
             let chosen = self.routers.choose();
-            let failure = match request.clone().ask(&chosen, left, span.context()).await {
+            let failure = match request.clone().ask(&chosen.link, left, span.context()).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
@@ -280,7 +280,7 @@ impl ClientInner {
     /// A connection to a shard-node.
     pub(crate) fn node_channel(&self, node: NodeId) -> Result<Transport, AttemptError> {
         match &self.smart {
-            Some(smart) => smart.channel(node),
+            Some(smart) => Ok(smart.link(node)?.transport.clone()),
             None => Err(AttemptError::NotSent(
                 "this client sends requests only to routers".into(),
             )),
@@ -312,8 +312,8 @@ impl FinalError {
         span.end_badly(Failed { code, reason });
     }
 
-    /// Converts this into an `Error` that carries no `UnfinishedWrite` for an outcome lookup. Use it for requests that
-    /// change nothing or have no idempotency key.
+    /// Converts this error into an `Error` without an `UnfinishedWrite`, so the caller cannot look up the outcome. Use
+    /// this method for requests that change nothing or have no idempotency key.
     pub(crate) fn error(self) -> Error {
         match self {
             FinalError::Rejected(error) => Error::Request(error),

@@ -174,7 +174,7 @@ impl Config {
             Some(_) => Err(Error::Config {
                 reason: format!(
                     "refusing to send the token to {address} over an unencrypted connection; use TLS or a loopback \
-                     address, or allow it (`Config::token_in_clear`, `--token-in-clear`)"
+                     address, or allow this with `Config::token_in_clear` or `--token-in-clear`"
                 ),
             }),
         }

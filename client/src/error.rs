@@ -12,7 +12,7 @@ use thiserror::Error;
 /// Why a request failed. [`Error::action`] says what to do.
 #[derive(Clone, Debug, Error)]
 pub enum Error {
-    /// A server or the client rejected the request. Nothing was applied, except with [`RequestError::Unknown`].
+    /// A server or the client rejected the request. Nothing was applied, unless the error is [`RequestError::Unknown`].
     #[error("{0}")]
     Request(RequestError),
     /// The deadline passed and the outcome of a write is unknown. Look it up with [`crate::Client::outcome`].

@@ -74,9 +74,9 @@ impl ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// Returns the id of a transaction that begins now. The begin time is the client id's issue time, from the server,
-    /// plus the local time elapsed since then. The client id is renewed every 60 s, so the begin time stays close to
-    /// the servers' time.
+    /// Returns the id of a transaction that begins now. Its begin time is the server's time when it issued the client
+    /// id, plus the local time elapsed since. The client id is renewed every 60 s, so the begin time stays close to the
+    /// servers' time.
     pub(crate) fn begin(&self, now: Mono) -> TransactionId {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.last = numbers.last.next();

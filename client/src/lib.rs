@@ -32,14 +32,17 @@
 //! - `keyspace` builds the request.
 //! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
 //!   `identity`.
-//! - `routers` and `smart` choose the connection, which `transport` implements.
-//! - `rpc` defines the methods. `calls` is the stream that all transactions share. `pages` handles the streams of scans
-//!   and cuts.
+//! - `routers` and `smart` choose the `link` to a server, whose connection `transport` implements.
+//! - `rpc` defines the methods. `calls` has the streams that gets, puts, deletes and transactions share. `pages`
+//!   handles the streams of scans and cuts.
 //! - `answer` defines the responses.
 //!
 //! A write is never applied twice. [`Error::action`] tells what to do about an error. After [`Error::Unknown`],
 //! [`Client::outcome`] tells whether the write was applied. After [`Error::UnknownTransaction`],
 //! [`Client::transaction_outcome`] tells whether the transaction committed.
+//!
+//! Gets, puts and deletes that wait at the same time share messages on one stream. Clients with equal settings on the
+//! same tokio runtime also share their connections.
 //!
 //! The client does not cache values.
 
@@ -56,6 +59,7 @@ mod client;
 mod identity;
 mod retry;
 
+mod link;
 mod routers;
 mod rpc;
 mod smart;

@@ -124,7 +124,7 @@ where
     F: Future<Output = Result<Response<Streaming<T>>, Status>>,
 {
     let chosen = inner.routers.choose();
-    open(chosen.channel.clone(), until)
+    open(chosen.link.transport.clone(), until)
         .await
         .map(Response::into_inner)
         .map_err(|status| {

@@ -63,7 +63,7 @@ pub struct PlacementChange {
 }
 
 impl Admin {
-    /// Drains a node: its groups get other primaries and replicas, a few at a time. [`Admin::status`] shows the
+    /// Drains a node: moves its primaries and replicas to other nodes, a few at a time. [`Admin::status`] shows the
     /// progress.
     ///
     /// # Errors
@@ -80,7 +80,7 @@ impl Admin {
         self.set_drained(node, true).await
     }
 
-    /// Removes a stopped node without replicas from the cluster map.
+    /// Removes a node from the cluster map. The node must be stopped and must hold no replicas.
     ///
     /// # Errors
     /// The node does not exist, is alive or still holds replicas. Nothing was changed.

@@ -15,7 +15,7 @@ use fulcrum_types::{ErrorAction, RequestError};
 pub(crate) enum RetryDecision {
     /// Try again after a pause.
     Again {
-        /// Whether to switch to another router, because this one did not answer.
+        /// Whether to switch to another router, because this one did not answer or is shutting down.
         elsewhere: bool,
     },
     /// Stop and return this result.
@@ -90,7 +90,8 @@ impl Retries {
                 RetryDecision::Again { elsewhere: true }
             }
             AttemptError::Rejected(error) if !self.once && worth_repeating(error) => {
-                RetryDecision::Again { elsewhere: false }
+                let elsewhere = matches!(error, RequestError::Stopped { .. });
+                RetryDecision::Again { elsewhere }
             }
             AttemptError::Rejected(error) => RetryDecision::Fail(self.final_error(error)),
         };
@@ -105,8 +106,8 @@ impl Retries {
             Some(AttemptError::Lost(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) if self.in_doubt => FinalError::Unknown(reason.clone()),
             Some(AttemptError::NotSent(reason)) => FinalError::Unreachable(reason.clone()),
-            // The last attempt often just times out, which hides the real cause. Add the reason why an earlier attempt
-            // could not be sent.
+            // The last attempt often just times out, which hides the real cause. If an earlier attempt could not be
+            // sent, append the reason for that failure.
             Some(AttemptError::Lost(reason)) => FinalError::Unreachable(match &self.not_sent {
                 Some(before) => format!("{reason}; earlier attempt: {before}"),
                 None => reason.clone(),
@@ -206,6 +207,7 @@ mod tests {
         let after = |error| Retries::new(true).after(AttemptError::Rejected(error));
         assert_eq!(after(RequestError::NotReady), AGAIN);
         assert_eq!(after(RequestError::DeadlineExceeded), AGAIN);
+        assert_eq!(after(RequestError::Stopped { reason: "r".into() }), ELSEWHERE);
         assert_eq!(after(RequestError::Unknown { reason: "r".into() }), ELSEWHERE);
         for permanent in [
             RequestError::NotEnoughReplicas { have: 1, need: 2 },

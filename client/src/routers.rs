@@ -1,8 +1,8 @@
 //! Connections to routers. The client uses one router until it fails, then switches to the next.
 
-use crate::calls::CallStream;
 use crate::config::Config;
 use crate::error::Error;
+use crate::link::Link;
 use crate::rpc::{self, Unary};
 use crate::transport::Transport;
 use fulcrum_common::routing::AttemptError;
@@ -23,14 +23,12 @@ pub(crate) struct Routers {
 #[derive(Debug)]
 struct Router {
     address: String,
-    channel: Transport,
-    calls: Arc<CallStream>,
+    link: Arc<Link>,
 }
 
 /// The router in use. Pass it to [`Routers::failed`] if it fails.
 pub(crate) struct ChosenRouter {
-    pub(crate) channel: Transport,
-    pub(crate) calls: Arc<CallStream>,
+    pub(crate) link: Arc<Link>,
     at: usize,
 }
 
@@ -39,8 +37,7 @@ impl Routers {
         let router = |address: &String| {
             Ok(Router {
                 address: address.clone(),
-                channel: config.transport(address)?,
-                calls: Arc::default(),
+                link: Link::shared(config.transport(address)?),
             })
         };
         Ok(Self {
@@ -53,8 +50,7 @@ impl Routers {
         let at = self.current.load(Ordering::Relaxed);
         let router = &self.routers[at % self.routers.len()];
         ChosenRouter {
-            channel: router.channel.clone(),
-            calls: router.calls.clone(),
+            link: router.link.clone(),
             at,
         }
     }
@@ -90,8 +86,8 @@ pub(crate) async fn attempt<Q: Unary>(
     }
 }
 
-/// Rounds up to whole milliseconds. All first attempts then send the same timeout header, which HTTP/2 header
-/// compression encodes as one byte.
+/// Rounds a timeout up to whole milliseconds. The first attempts of different requests then have identical timeout
+/// headers, which HTTP/2 header compression encodes as one byte.
 fn in_whole_ms(left: Duration) -> Duration {
     Duration::from_millis(u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX))
 }

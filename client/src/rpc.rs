@@ -2,22 +2,31 @@
 //! them.
 
 use crate::calls::unexpected_response;
-use crate::routers::{ChosenRouter, attempt};
+use crate::link::Link;
+use crate::routers::attempt;
 use crate::transport::Transport;
 use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::routing::AttemptError;
 use fulcrum_common::wire::v1::admin_client::AdminClient;
 use fulcrum_common::wire::v1::backup_client::BackupClient;
 use fulcrum_common::wire::v1::kv_client::KvClient;
+use fulcrum_common::wire::v1::pipeline_answer::Answer as KeyAnswer;
+use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::v1::transaction_answer::Answer;
 use fulcrum_common::wire::v1::transaction_call::Call;
 use fulcrum_common::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{Level, RequestError, TraceContext};
+use prost::Message;
 use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
+
+/// Maximum size in bytes of a get, put or delete that is sent on the shared stream. A larger request gets its own gRPC
+/// call, so that it does not delay other requests. A traced request also gets its own call, so that its spans carry the
+/// name of its method.
+const STREAMED_BYTES: usize = 64 * 1024;
 
 /// A request type and its method.
 pub(crate) trait Unary: Clone + Send + Sync {
@@ -32,15 +41,15 @@ pub(crate) trait Unary: Clone + Send + Sync {
         request: Request<Self>,
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 
-    /// Sends the request to a router once and waits up to `left` for the response. `trace` is the caller's span, if its
+    /// Sends the request to a server once and waits up to `left` for the response. `trace` is the caller's span, if its
     /// trace is recorded.
     fn ask(
         self,
-        router: &ChosenRouter,
+        link: &Link,
         left: Duration,
         trace: Option<TraceContext>,
     ) -> impl Future<Output = Result<Self::Answer, AttemptError>> + Send {
-        attempt(router.channel.clone(), self, left, trace)
+        attempt(link.transport.clone(), self, left, trace)
     }
 
     /// Whether this request changes anything. Some methods are a read or a write, depending on the request.
@@ -81,7 +90,7 @@ pub(crate) fn transactions(channel: Transport) -> TransactionsClient<Transport> 
 }
 
 macro_rules! unary {
-    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(, $item:item)?) => {
+    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(; streamed: $op:ident -> $result:ident)? $(, $item:item)?) => {
         impl Unary for v1::$request {
             type Answer = v1::$answer;
             const WRITE: bool = $write;
@@ -91,13 +100,30 @@ macro_rules! unary {
                 $service(channel).$method(request).await
             }
 
+            $(
+                async fn ask(
+                    self,
+                    link: &Link,
+                    left: Duration,
+                    trace: Option<TraceContext>,
+                ) -> Result<Self::Answer, AttemptError> {
+                    if trace.is_some() || self.encoded_len() > STREAMED_BYTES || !link.takes_key_call() {
+                        return attempt(link.transport.clone(), self, left, trace).await;
+                    }
+                    match link.keys.ask(&link.transport, Op::$op(self), left, None).await? {
+                        KeyAnswer::$result(answer) => Ok(answer),
+                        _ => Err(unexpected_response()),
+                    }
+                }
+            )?
+
             $($item)?
         }
     };
 }
 
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, write: false);
-unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get",
+unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get"; streamed: Get -> Get,
     fn one_key(&self) -> Option<OneKey<'_>> {
         let options = self.options.as_ref();
         let level = options.and_then(|options| options.consistency);
@@ -109,7 +135,7 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
         })
     }
 );
-unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put",
+unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put"; streamed: Put -> Write,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey {
             keyspace: &self.keyspace,
@@ -119,7 +145,7 @@ unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Pu
         })
     }
 );
-unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete",
+unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete"; streamed: Delete -> Write,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey {
             keyspace: &self.keyspace,
@@ -135,11 +161,11 @@ unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, write: false; sp
 unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, write: false; span: "fulcrum.v1.Transactions/Read",
     async fn ask(
         self,
-        router: &ChosenRouter,
+        link: &Link,
         left: Duration,
         trace: Option<TraceContext>,
     ) -> Result<Self::Answer, AttemptError> {
-        match router.calls.ask(&router.channel, Call::Read(self), left, trace).await? {
+        match link.transactions.ask(&link.transport, Call::Read(self), left, trace).await? {
             Answer::Read(values) => Ok(values),
             _ => Err(unexpected_response()),
         }
@@ -148,11 +174,11 @@ unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, wri
 unary!(transactions.commit(CommitRequest) -> CommitResponse, write: true; span: "fulcrum.v1.Transactions/Commit",
     async fn ask(
         self,
-        router: &ChosenRouter,
+        link: &Link,
         left: Duration,
         trace: Option<TraceContext>,
     ) -> Result<Self::Answer, AttemptError> {
-        match router.calls.ask(&router.channel, Call::Commit(self), left, trace).await? {
+        match link.transactions.ask(&link.transport, Call::Commit(self), left, trace).await? {
             Answer::Commit(committed) => Ok(committed),
             _ => Err(unexpected_response()),
         }
@@ -208,8 +234,8 @@ pub(crate) fn not_opened(status: &Status) -> AttemptError {
     }
 }
 
-/// Converts the status of a stream that broke. An expired or revoked token counts as a lost response, because earlier
-/// requests on the stream may have been applied.
+/// Converts the gRPC status of a broken stream to an `AttemptError`. If the token has expired or was revoked, returns
+/// `Lost` instead of `Rejected`, because requests already sent on the stream may have been applied.
 pub(crate) fn broke(status: &Status) -> AttemptError {
     match failure(status) {
         AttemptError::Rejected(RequestError::Unauthenticated) => {
@@ -219,8 +245,8 @@ pub(crate) fn broke(status: &Status) -> AttemptError {
     }
 }
 
-/// Converts the status of a stream that broke while requests on it were unanswered. The status does not show which of
-/// them were applied.
+/// Converts the gRPC status of a stream that broke with unanswered requests. Every rejection becomes a lost response,
+/// because the status does not show which requests were applied.
 pub(crate) fn lost(status: &Status) -> AttemptError {
     match broke(status) {
         AttemptError::Rejected(error) => AttemptError::Lost(error.why()),

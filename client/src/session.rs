@@ -47,7 +47,8 @@ impl Session {
         self.with(|token| token.clone())
     }
 
-    /// Adds the positions that another session has seen. Later reads return no data older than either session has seen.
+    /// Merges the log positions of another session into this session. Later reads return data at least as new as what
+    /// each of the two sessions has seen.
     pub fn merge(&self, token: &SessionToken) {
         self.with(|own| own.merge(token));
     }

@@ -7,10 +7,10 @@
 use crate::backoff::Backoff;
 use crate::config::Config;
 use crate::error::Error;
+use crate::link::Link;
 use crate::retry::{FinalError, Retries};
-use crate::routers::{Routers, attempt};
+use crate::routers::Routers;
 use crate::rpc::{self, Unary};
-use crate::transport::Transport;
 use fulcrum_common::routing::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView};
 use fulcrum_common::trace::Span;
 use fulcrum_common::wire::{map, v1};
@@ -23,15 +23,15 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-/// Time limit for one attempt. The node may be paused or partitioned. A retry is safe: reads change nothing, and writes
-/// carry idempotency keys.
+/// Time limit for one attempt, so that a paused or partitioned node cannot use up the whole deadline. A retry after the
+/// timeout is safe: reads change nothing, and writes carry idempotency keys.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Routes requests to shard-nodes without a router.
 pub(crate) struct SmartRouting {
     config: Config,
     table: Arc<RoutingTable>,
-    nodes: Mutex<HashMap<NodeId, (String, Transport)>>,
+    nodes: Mutex<HashMap<NodeId, (String, Arc<Link>)>>,
     rotation: AtomicU64,
     watching: JoinHandle<()>,
 }
@@ -143,8 +143,8 @@ impl SmartRouting {
                 Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. }) if retries.not_reached() => {
                     return Err(DirectError::AskRouter(retries));
                 }
-                // Retry through a router. The keyspace's replication mode may just have changed, and a router reads at
-                // the new default level.
+                // Retry through a router. The keyspace's replication mode may just have changed, and the router reads
+                // at the new mode's default level.
                 Next::Fail(RequestError::IllegalLevel { .. }) => return Err(DirectError::AskRouter(retries)),
                 Next::Pause(pause) if now + pause >= until => return Err(ended(attempts.out_of_time())),
                 Next::Pause(pause) => {
@@ -164,25 +164,25 @@ impl SmartRouting {
         timeout: Duration,
         trace: Option<TraceContext>,
     ) -> Result<Q::Answer, AttemptError> {
-        let channel = self.channel(node)?;
-        attempt(channel, request.clone(), timeout, trace).await
+        let link = self.link(node)?;
+        request.clone().ask(&link, timeout, trace).await
     }
 
-    pub(crate) fn channel(&self, node: NodeId) -> Result<Transport, AttemptError> {
+    pub(crate) fn link(&self, node: NodeId) -> Result<Arc<Link>, AttemptError> {
         let view = self.table.view();
         let Some(address) = view.map.address(node) else {
             return Err(AttemptError::NotSent(format!("{node} is not in the cluster map")));
         };
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, channel)) = nodes.get(&node)
+        if let Some((known, link)) = nodes.get(&node)
             && known == address
         {
-            return Ok(channel.clone());
+            return Ok(link.clone());
         }
-        let channel = self.config.transport(address);
-        let channel = channel.map_err(|error| AttemptError::NotSent(error.to_string()))?;
-        nodes.insert(node, (address.to_owned(), channel.clone()));
-        Ok(channel)
+        let transport = self.config.transport(address);
+        let link = Link::shared(transport.map_err(|error| AttemptError::NotSent(error.to_string()))?);
+        nodes.insert(node, (address.to_owned(), link.clone()));
+        Ok(link)
     }
 }
 
@@ -210,7 +210,7 @@ type MapStream = (RoutingView, Streaming<v1::ClusterMap>);
 async fn watch(routers: &Routers) -> Result<MapStream, Status> {
     let chosen = routers.choose();
     let begun = async {
-        let mut maps = rpc::admin(chosen.channel.clone())
+        let mut maps = rpc::admin(chosen.link.transport.clone())
             .watch_map(v1::WatchMapRequest {})
             .await?
             .into_inner();

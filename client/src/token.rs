@@ -122,6 +122,15 @@ impl Token {
         }
         last.shown.clone()
     }
+
+    /// Whether both tokens have the same text, or come from the same file.
+    pub(crate) fn has_source_of(&self, other: &Self) -> bool {
+        match (&self.0, &other.0) {
+            (TokenSource::Text(ours), TokenSource::Text(theirs)) => ours == theirs,
+            (TokenSource::File(ours), TokenSource::File(theirs)) => Arc::ptr_eq(ours, theirs),
+            _ => false,
+        }
+    }
 }
 
 fn shown(text: &str) -> Option<HeaderValue> {

@@ -75,8 +75,8 @@ impl Admin {
         Ok(tokens.collect::<Result<_, Malformed>>()?)
     }
 
-    /// Replaces the rights of a token, given by id or name. Streams opened with the token end. The client can open them
-    /// again.
+    /// Replaces the rights of a token, given by id or name. This change ends all streams that were opened with the
+    /// token. Clients can reopen them.
     ///
     /// # Errors
     /// The token does not exist, or the rights are invalid.
@@ -88,7 +88,8 @@ impl Admin {
         Ok(self.call(request).await?.try_into()?)
     }
 
-    /// Revokes a token, given by id or name, and returns its id. Streams opened with the token end.
+    /// Revokes a token, given by id or name, and returns its id. The revocation ends all streams that were opened with
+    /// the token.
     ///
     /// # Errors
     /// The token does not exist.

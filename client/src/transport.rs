@@ -4,8 +4,9 @@
 //! overhead is up to 10% of a call's time. This module passes requests directly to hyper instead.
 //!
 //! The connection is opened on first use, and again after it has closed. Callers that arrive during a connection
-//! attempt share its result. A connection counts as open only after the server has sent data on it. A server that
-//! rejects the client's certificate sends the rejection first, so the client sends no request on a rejected connection.
+//! attempt share its result. A connection counts as open only after the server has sent data on it. If a server rejects
+//! the client's certificate, the rejection is the first thing it sends. The client therefore never sends a request on a
+//! rejected connection.
 
 use crate::error::Error;
 use crate::token::Token;
@@ -13,7 +14,7 @@ use fulcrum_common::tls::{ClientTls, Heard, handshake};
 use futures::future::BoxFuture;
 use http::header::AUTHORIZATION;
 use http::uri::{Authority, Scheme};
-use http::{Request, Response, Uri};
+use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -31,6 +32,9 @@ use tonic::client::GrpcService;
 
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(1);
+/// Flow-control window of a connection. It is far larger than the 2 MiB of a stream, so that watches and scans which
+/// the application does not read cannot block the other streams.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -98,6 +102,29 @@ impl Transport {
         self
     }
 
+    /// Whether both connect to the same server in the same way, and with the same credentials.
+    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.server, &other.server);
+        let same_token = match (&self.token, &other.token) {
+            (Some(ours), Some(theirs)) => ours.has_source_of(theirs),
+            (ours, theirs) => ours.is_none() && theirs.is_none(),
+        };
+        ours.authority == theirs.authority
+            && ours.connect_timeout == theirs.connect_timeout
+            && ours.tls.as_ref().map(Arc::as_ptr) == theirs.tls.as_ref().map(Arc::as_ptr)
+            && same_token
+    }
+
+    /// Time limit for one attempt to connect.
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.server.connect_timeout
+    }
+
+    /// The value of the authorization header now. It changes if the token's file is replaced.
+    pub(crate) fn authorization(&self) -> Option<HeaderValue> {
+        self.token.as_ref().map(Token::header)
+    }
+
     /// Whether the traffic is open to eavesdropping: it is not encrypted, and the server's address is not a loopback
     /// address.
     pub(crate) fn is_overheard(&self) -> bool {
@@ -130,10 +157,11 @@ where
     let mut http2 = Builder::new(TokioExecutor::new());
     http2
         .timer(TokioTimer::new())
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(KEEP_ALIVE_EVERY)
         .keep_alive_timeout(KEEP_ALIVE_WITHIN)
-        // The HTTP/2 library counts responses to cancelled calls as protocol errors of the server. By default, the
-        // 1,024th such error would close the connection and fail all its calls.
+        // Disable the limit on stream errors. The HTTP/2 library counts responses to cancelled calls as protocol errors
+        // of the server. By default, the 1,024th such error would close the connection and fail all its calls.
         .max_local_error_reset_streams(None);
     let (sender, connection) = http2.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
@@ -222,8 +250,8 @@ impl GrpcService<Body> for Transport {
         if let Err(error) = self.server.address(&mut request) {
             return Box::pin(std::future::ready(Err(error.into())));
         }
-        if let Some(token) = &self.token {
-            request.headers_mut().insert(AUTHORIZATION, token.header());
+        if let Some(header) = self.authorization() {
+            request.headers_mut().insert(AUTHORIZATION, header);
         }
         match self.server.open() {
             Some(mut sender) => Box::pin(async move { Ok(sender.send_request(request).await?) }),

@@ -265,7 +265,7 @@ impl ActiveWatch {
         let mut request = Request::new(self.watch.request(self.with_token(|token| token.clone())));
         into_metadata(span.context(), request.metadata_mut());
         let chosen = inner.routers.choose();
-        let mut client = rpc::kv(chosen.channel.clone());
+        let mut client = rpc::kv(chosen.link.transport.clone());
         let deadline = inner.config.default_deadline();
         let opened = match tokio::time::timeout(deadline, client.watch(request)).await {
             Ok(Ok(response)) => {

@@ -37,8 +37,8 @@ use tonic::{Request, Response, Status};
 
 /// Time limit for one node to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time reserved before a keyspace drop's deadline for sending the response. The client then learns why the drop is
-/// incomplete, instead of timing out.
+/// How long before the client's deadline the router stops waiting for a keyspace drop and responds. The client then
+/// learns why the drop is incomplete, instead of timing out.
 const REPLY_MARGIN: Duration = Duration::from_millis(300);
 
 /// Approximate rate limit for streaming cluster maps to one client, in bytes per second. A map of 10,000 groups takes 3
@@ -209,8 +209,9 @@ impl AdminService {
         }))
     }
 
-    /// Returns the group's replicas, in sync or not, whose nodes have no node lease and do not answer a status request.
-    /// A missing node lease alone is not enough, because a `raft` or `paxos` primary can serve without one.
+    /// Returns the nodes of the group's dead replicas, in sync or not. A replica counts as dead if its node has no node
+    /// lease and does not answer a status request. A missing node lease alone is not enough, because a `raft` or
+    /// `paxos` primary can serve without one.
     async fn dead_replicas(&self, view: &RoutingView, group: GroupId) -> Result<Vec<u64>, Status> {
         let configuration = self.store.configuration(group).await.map_err(store_error)?;
         let live = self.store.live_nodes().await.map_err(store_error)?;
@@ -438,8 +439,8 @@ impl v1::admin_server::Admin for AdminService {
         }
         response.certificates = assembler.whole();
         for certificate in &mut response.certificates {
-            // Take the keyspace name from the cluster map, because a reporting node that no longer holds a replica does
-            // not know it.
+            // Take the keyspace name from the cluster map. The reporting node does not know the name if it no longer
+            // holds a replica of the group.
             let group = view.map.groups().get(&GroupId(certificate.group));
             let keyspace = group.and_then(|group| view.map.keyspace(group.keyspace));
             certificate.keyspace = keyspace.map_or_else(String::new, |keyspace| keyspace.name.clone());

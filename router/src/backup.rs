@@ -2,8 +2,8 @@
 //!
 //! The pure core in `fulcrum_two_phase::cut` decides the steps of a cut, and this module sends them to the groups.
 //! Routers store nothing about a cut. The client sends the cut with every call, so any router can continue. If the
-//! client disconnects before the cut is complete, the router releases the cut. If the response is lost later, the
-//! client can release the cut by its id.
+//! client disconnects before the cut is complete, the router releases the cut. If the cut completes but the response is
+//! lost, the client can release the cut by its id.
 //!
 //! Intents and the decisions of their transactions are stored in different groups. This module combines them, so that
 //! clients see only keys and values.
@@ -139,8 +139,8 @@ fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Partici
     found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
-/// Returns the groups outside `saved` that may be the home group of a transaction in the groups being backed up
-/// (`saved`). Only the home group knows whether such a transaction is committed.
+/// Returns the groups outside `saved` that may be the home group of a transaction with a participant in `saved`.
+/// `saved` is the set of groups being backed up. Only the home group knows whether such a transaction is committed.
 fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
     let transactional: BTreeSet<Participant> = map.transactional_groups().collect();
     if transactional.is_disjoint(saved) {
@@ -383,12 +383,12 @@ impl BackupService {
         }))
     }
 
-    /// Returns the groups that take part in a cut: the groups being backed up (`saved`), plus each possible home group
-    /// of their transactions that has a primary.
+    /// Returns the groups that take part in a cut. These are the groups being backed up (`saved`) and the possible home
+    /// groups of their transactions. A possible home group is included only if it has a primary.
     ///
-    /// A home group without a primary cannot commit anything, so the cut omits it. The backup then fails only if a
-    /// group in `saved` has an unresolved transaction with that home group. This function probes the groups before any
-    /// is paused, so an unresponsive group does not delay transactions.
+    /// A home group without a primary cannot commit anything, so the cut omits it. The omission makes the backup fail
+    /// only if a group in `saved` has an unresolved transaction whose decision that home group stores. This function
+    /// probes the groups before any is paused, so an unresponsive group does not delay transactions.
     async fn participants(
         &self,
         map: &ClusterMap,
@@ -456,8 +456,8 @@ impl BackupService {
         send_all(&self.groups, all_of(cut, CutStep::End { id: cut.id }));
     }
 
-    /// Checks that the set of keyspaces to back up did not change during the cut. A keyspace that was created meanwhile
-    /// can share transactions with the saved keyspaces.
+    /// Checks that the set of keyspaces to back up did not change during the cut. A keyspace created during the cut
+    /// would be missing from the backup, although one transaction could write both to it and to a saved keyspace.
     async fn is_whole(&self, named: &[String], saved: &BTreeSet<Participant>) -> Result<(), Status> {
         let map = self.newest_map().await?;
         if groups_of(&map, &wanted(&map, named)?) == *saved {

@@ -1,15 +1,15 @@
 //! Assembles loss certificates from the reports of all nodes.
 //!
-//! The node that wins an epoch opens a loss certificate. The primary of the preceding epoch reports which writes were
-//! lost. If that epoch acknowledged no write, an earlier primary must report instead. [`LossReports`] identifies that
-//! primary from the `EpochNote`s that all nodes send.
+//! The node that wins the election for an epoch opens a loss certificate. The primary of the preceding epoch reports
+//! which writes were lost. If that primary acknowledged no write, an earlier primary must report instead.
+//! [`LossReports`] determines which primary must report, from the `EpochNote`s that all nodes send.
 //!
-//! - A loss record from the primary of an epoch is complete. It is added to the newest certificate that needs that
-//!   primary's report. Older certificates do not get it, because later failovers replaced the log histories that they
-//!   describe.
+//! - A loss record from the primary of an epoch lists all lost entries of that epoch. It is added to the newest
+//!   certificate that needs that primary's report. Older certificates do not get the record, because they describe log
+//!   histories that later failovers replaced.
 //! - A loss record from any other replica covers only that replica's log, so it may be incomplete. It is added to the
-//!   next epoch's certificate if that certificate's loss is not fully known yet. A complete record that no certificate
-//!   needs is handled the same way.
+//!   next epoch's certificate if that certificate's loss is not fully known yet. This rule also applies to a primary's
+//!   record that no certificate needs.
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
@@ -63,9 +63,9 @@ fn member(wire: GroupMember) -> Member {
 }
 
 impl GroupReport {
-    /// Adds a node's note about an epoch: that it was empty, which replica won it, or that a replica never led it.
-    /// Unknown kinds of notes are ignored. This can leave the extent of a loss unknown, but never marks it as known by
-    /// mistake.
+    /// Adds a node's note about an epoch. A note says that the epoch was empty, which replica won its election, or that
+    /// a replica never served as its primary. Unknown kinds of notes are ignored. Ignoring a note can leave the extent
+    /// of a loss unknown, but never marks it as known by mistake.
     fn note(&mut self, wire: EpochNote) {
         let epoch = Epoch(wire.epoch);
         match wire.note {
@@ -85,9 +85,9 @@ impl GroupReport {
             certificate.extent_known = self.reports.extent_known(*new);
             certificate.common = certificate.promotion.filter(|_| certificate.extent_known);
         }
-        // Sort so that the preferred record of an old epoch comes last and overwrites earlier ones. The latest
-        // `new_epoch` is preferred, because its loss was measured against the most recent log history. Ties go to the
-        // larger loss, because a node may report again after a crash and find a smaller one.
+        // Sort the records so that the preferred one for each old epoch comes last and overwrites the others. Prefer
+        // the highest `new_epoch`, because that record was measured against the most recent log history. On a tie,
+        // prefer the larger loss, because a node that reports again after a crash may find a smaller loss.
         self.records
             .sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
         let mut alone = Vec::new();
@@ -109,23 +109,24 @@ impl GroupReport {
         all
     }
 
-    /// Returns the new epoch of the newest certificate that depends on the loss report of `epoch` and whose loss is
-    /// fully known.
+    /// Returns the `new_epoch` of the newest certificate for which the primary of `epoch` must report its lost writes.
+    /// Skips certificates whose loss is not fully known.
     fn last_due_on(&self, epoch: Epoch) -> Option<Epoch> {
         let mut due = self.opened.iter().rev();
         let (new, _) = due.find(|(new, whole)| whole.extent_known && self.reports.due(**new) == epoch)?;
         Some(*new)
     }
 
-    /// Returns the epoch of the first certificate opened after `epoch`, if the extent of its loss is unknown.
+    /// Returns the `new_epoch` of the first certificate opened after `epoch`. Returns `None` if there is no such
+    /// certificate or its loss is already fully known.
     fn first_open_after(&self, epoch: Epoch) -> Option<Epoch> {
         let (new, certificate) = self.opened.range(epoch.next()..).next()?;
         (!certificate.extent_known).then_some(*new)
     }
 }
 
-/// Copies a loss record into a certificate, keeping the certificate's `extent_known`. While the extent is unknown, a
-/// record that reports a smaller loss than the certificate is ignored.
+/// Copies a loss record into a certificate, but keeps the certificate's `extent_known` flag. While that flag is false,
+/// ignores a record with fewer lost acknowledged writes than the certificate already lists.
 fn fill(certificate: &mut Certificate, record: Certificate) {
     let known = certificate.extent_known;
     if !known && record.acknowledged_lost < certificate.acknowledged_lost {
@@ -180,7 +181,8 @@ mod tests {
 
     fn whole(parts: &[Certificate], notes: &[EpochNote]) -> Vec<(u64, bool, u64)> {
         let mut all = ReportAssembler::default();
-        // Add each report as a separate node's response, because notes may arrive before or after the records.
+        // Add each record as a separate node's response, and all notes as a last response. The assembler must combine
+        // reports across responses.
         for part in parts {
             all.add(CertificatesResponse {
                 parts: vec![part.clone()],

@@ -115,15 +115,15 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
 
     fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
         let mut request = self.request;
-        let result = result.map_err(|error| request.explain(error));
+        let result = result.map_err(|error| request.retryable_after_mode_change(error));
         if !request.must_split(&result) {
             let completed = request.completed(took, attempts.count());
             self.in_flight.dispatch.metrics.request(&completed, &result);
         }
         request.trace(self.span, first, attempts, &result);
         request.in_doubt = attempts.is_in_doubt();
-        // Release the in-flight count before calling `done`. If `done` splits the request and resends its operations,
-        // they would otherwise be counted twice.
+        // Release the in-flight count before calling `done`. `done` may split the request and resend its operations,
+        // and they must not be counted twice.
         drop(self.in_flight);
         (self.done)(request, result);
     }
@@ -141,10 +141,10 @@ impl RoutedRequest {
         self.requests() > 1 && result.as_ref().is_err_and(requires_split)
     }
 
-    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the
-    /// level. The client's next attempt then gets the new default level, or a final error if the client specified the
-    /// level explicitly.
-    fn explain(&self, error: RequestError) -> RequestError {
+    /// Converts `IllegalLevel` to a retryable error if the keyspace's mode has changed since the router chose the read
+    /// level. If the client relies on the default level, its retry uses the new default. If the client specified the
+    /// level explicitly, its retry fails with a final error.
+    fn retryable_after_mode_change(&self, error: RequestError) -> RequestError {
         match error {
             RequestError::IllegalLevel { level, mode } if mode != self.keyspace.options.mode => {
                 let (bound, hint) = (None, None);
@@ -295,7 +295,7 @@ impl Dispatch {
         let Operation::Write(requests) = operation else {
             return None;
         };
-        // Coalesced writes already have idempotency keys.
+        // Only a single write can lack an idempotency key. Coalesced writes got their keys when they were buffered.
         let [WriteRequest { idempotency, .. }] = &mut requests[..] else {
             return None;
         };
@@ -496,7 +496,11 @@ pub(crate) mod tests {
         let group = keyspace.group_of(b"k");
         let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
         let level = Level::Linearizable;
-        let explained = |mode| request.explain(RequestError::IllegalLevel { level, mode }).code();
+        let explained = |mode| {
+            request
+                .retryable_after_mode_change(RequestError::IllegalLevel { level, mode })
+                .code()
+        };
         assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
         assert_eq!(explained(Mode::Sync), "ILLEGAL_LEVEL");
     }

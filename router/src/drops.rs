@@ -7,8 +7,9 @@
 //! 1. The cluster map hides the keyspace from clients. From then on the drop survives a crash of this router: every
 //!    router runs [`KeyspaceDrops::follow`], which finishes such drops.
 //! 2. An entry in each group's log closes the group. The group then prepares and commits no more transactions.
-//! 3. When no group has unresolved commits, the router removes all groups from the cluster map and marks them there as
-//!    drained. Participants that are still in doubt then know that the transaction was not committed, and abort it.
+//! 3. When no group has unresolved commits, the router removes the keyspace's groups from the cluster map and adds
+//!    their ids to the map's `drained` list. A participant that is still in doubt and finds its home group in that list
+//!    knows that the transaction was not committed, and aborts it.
 
 use fulcrum_common::ClusterMap;
 use fulcrum_common::entropy::random_u64;
@@ -57,9 +58,9 @@ pub(crate) struct KeyspaceDrops {
 }
 
 impl KeyspaceDrops {
-    /// Completes the drop of a keyspace that is already hidden from clients, once its transactions are resolved.
-    /// Returns the cluster map without the keyspace. Several routers may run this at the same time. Gives up at
-    /// `until`, even if groups do not answer.
+    /// Completes the drop of a keyspace that is already hidden from clients. Waits until the keyspace's transactions
+    /// are resolved, then returns the cluster map without the keyspace. Several routers may run this at the same time.
+    /// Gives up at `until`, even if groups do not answer.
     pub(crate) async fn finish(&self, keyspace: KeyspaceId, until: Instant) -> Result<Arc<ClusterMap>, DropError> {
         let mut why = DropError::Late;
         let attempts = async {
@@ -142,7 +143,8 @@ impl KeyspaceDrops {
         else {
             return Err(DropError::Unresolved(group.group));
         };
-        // A list that reaches `LISTED_MAX` may omit unresolved commits, because transactions in doubt are listed first.
+        // Treat a full list as unresolved. The group lists in-doubt transactions first, so a list cut off at
+        // `LISTED_MAX` may omit unresolved commits.
         let is_full = pending.len() >= LISTED_MAX as usize;
         match is_full || pending.iter().any(|info| info.pending == Pending::Unresolved) {
             true => Err(DropError::Unresolved(group.group)),

@@ -1,8 +1,8 @@
 //! The router's own idempotency keys, for writes that arrive without one.
 //!
 //! The router acts as a client of the groups: it has a client id and gives its writes sequence numbers. Its low-water
-//! mark is the lowest sequence number still in flight. The router takes a new client id long before the groups'
-//! retention period for outcomes ends.
+//! mark is the lowest sequence number still in flight. Groups accept a client id only for a limited time after it was
+//! issued (`idempotency_retention`), so the router takes a new id long before the old one expires.
 
 use fulcrum_common::clock::Clock;
 use fulcrum_common::entropy::random_u64;

@@ -99,7 +99,7 @@ impl Metrics {
             )?,
             downgrades: registry.counter(
                 "fulcrum_router_downgrades_total",
-                "Reads downgraded to a weaker consistency level that the request allowed.",
+                "Reads served at a weaker consistency level than requested. Only reads that allow it are downgraded.",
                 &["keyspace", "mode", "level"],
             )?,
             receipts_violated,
@@ -124,7 +124,7 @@ impl Metrics {
             in_flight: registry
                 .gauge(
                     "fulcrum_router_requests_in_flight",
-                    "Requests to groups in flight.",
+                    "In-flight requests from this router to shard groups.",
                     &[],
                 )?
                 .with_label_values(&[] as &[&str]),
@@ -213,8 +213,8 @@ impl Metrics {
         self.receipts_violated.with_label_values(&[reason.name()]).inc();
     }
 
-    /// Counts a new watch and returns the gauge that it incremented. Decrement this same gauge when the watch ends,
-    /// because the keyspace's metric series may have been replaced by then.
+    /// Counts a new watch and returns the incremented gauge. The caller must decrement that gauge when the watch ends.
+    /// A new lookup could return another gauge, because the keyspace's metric series may be replaced in the meantime.
     pub(crate) fn watch_begins(&self, keyspace: &str) -> IntGauge {
         let open = self.watches.with_label_values(&[keyspace]);
         open.inc();
@@ -226,8 +226,8 @@ impl Metrics {
         self.watch_changes.with_label_values(&[keyspace]).inc_by(changes as u64);
     }
 
-    /// Counts the end of a watch. `cause` is the error's cause label, `client` if the client disconnected, or `stopped`
-    /// if the router stops.
+    /// Counts the end of a watch. `cause` is `"client"` if the client disconnected, and `"stopped"` if the router is
+    /// stopping. Otherwise, it is the metric label of the error that ended the watch.
     pub(crate) fn watch_ended(&self, keyspace: &str, open: &IntGauge, cause: &str) {
         open.dec();
         self.watches_ended.with_label_values(&[keyspace, cause]).inc();

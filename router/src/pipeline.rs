@@ -1,10 +1,11 @@
 //! Serves pipelines: streams that carry many small operations. One task serves each stream.
 //!
-//! The task submits each operation as it arrives. It sends all available responses as one message. Gets and writes of a
-//! message are coalesced (see [`crate::coalesce`]). Operations with a recorded trace are sent alone.
+//! The task submits each operation as it arrives. It sends all available responses as one message. The gets and writes
+//! in one request message are coalesced (see [`crate::coalesce`]). An operation whose trace is recorded is not
+//! coalesced.
 //!
 //! The task stops reading the stream while too many operations are in flight or while the client does not read its
-//! responses. When the router shuts down, the task stops reading, answers the operations that it has read and ends the
+//! responses. When the router shuts down, the task rejects new operations, answers those in flight and ends the
 //! stream. The client then continues on another router.
 
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
@@ -143,7 +144,7 @@ impl PipelineWaiter {
         }
     }
 
-    /// Adds the span of an operation, if its trace is recorded.
+    /// Attaches the operation's span, which ends when the operation gets its response.
     fn traced(self, span: Span) -> Self {
         Self { span, ..self }
     }
@@ -174,10 +175,10 @@ pub(crate) async fn serve(
     let outbox = Arc::new(Outbox::new());
     let _gone = outbox.gone.clone().drop_guard();
     let mut in_flight = 0;
-    let mut open = true;
+    let (mut open, mut stopping) = (true, false);
     let lifecycle = service.lifecycle.clone();
     let mut stopped = pin!(lifecycle.stopped());
-    while open || in_flight > 0 {
+    while (open && !stopping) || in_flight > 0 {
         tokio::select! {
             () = outbox.filled.notified() => {
                 let (ready, count) = outbox.take();
@@ -189,7 +190,7 @@ pub(crate) async fn serve(
                 }
             }
             message = requests.message(), if open && in_flight < IN_FLIGHT_MAX && !outbox.budget.is_spent() => match message {
-                Ok(Some(batch)) => match service.take_in(&caller, batch, &outbox) {
+                Ok(Some(batch)) => match service.take_in(&caller, batch, &outbox, stopping) {
                     Ok(count) => in_flight += count,
                     Err(error) => {
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
@@ -199,9 +200,16 @@ pub(crate) async fn serve(
                 Ok(None) => open = false,
                 Err(_) => return,
             },
-            () = &mut stopped, if open => open = false,
+            () = &mut stopped, if !stopping => stopping = true,
         }
     }
+}
+
+/// Rounds a deadline down by less than 1/32 of its value, so that more operations can be coalesced. Only operations
+/// with equal deadlines are coalesced, and the deadlines in one message often differ by a few milliseconds.
+fn coarse(ms: u32) -> u32 {
+    let step = 1 << (ms / 32).checked_ilog2().unwrap_or(0);
+    ms - ms % step
 }
 
 fn too_many(ops: usize) -> RequestError {
@@ -211,8 +219,14 @@ fn too_many(ops: usize) -> RequestError {
 }
 
 impl KvService {
-    /// Submits all operations of a message. Returns their number.
-    fn take_in(&self, caller: &Caller, batch: PipelineRequest, outbox: &Arc<Outbox>) -> Result<usize, RequestError> {
+    /// Submits all operations of a message, or rejects them if the router is `stopping`. Returns their number.
+    fn take_in(
+        &self,
+        caller: &Caller,
+        batch: PipelineRequest,
+        outbox: &Arc<Outbox>,
+        stopping: bool,
+    ) -> Result<usize, RequestError> {
         let count = batch.count();
         if count > limits::MAX_BATCH_OPS {
             return Err(too_many(count));
@@ -223,6 +237,10 @@ impl KvService {
             let op = op?;
             match op.op.as_ref().map(|asked| (kind_of(asked), asked.check(caller))) {
                 Some((kind, Err(error))) => outbox.deliver(op.id, kind, Err(error)),
+                Some((kind, Ok(()))) if stopping => {
+                    let reason = "the router is shutting down".into();
+                    outbox.deliver(op.id, kind, Err(RequestError::Stopped { reason }));
+                }
                 _ => self.pipelined(&view, now, op, &mut coalescer, outbox),
             }
         }
@@ -244,7 +262,7 @@ impl KvService {
         let until = now
             + match op.deadline_ms {
                 0 => self.default_deadline,
-                ms => Duration::from_millis(ms.into()).min(timeout::LONGEST_DEADLINE),
+                ms => timeout::in_time(Duration::from_millis(coarse(ms).into())).min(timeout::LONGEST_DEADLINE),
             };
         let Some(op) = op.op else {
             let reason = "an operation in the pipeline is missing its op field".into();
@@ -478,7 +496,8 @@ mod tests {
         }
     }
 
-    /// A get with the longest deadline that can be encoded. Its session has seen a map version that never arrives.
+    /// Returns a get that waits forever: its session requires a map version that never arrives. The get has the longest
+    /// deadline that can be encoded.
     fn get_that_waits_forever() -> v1::PipelineOp {
         let session = v1::SessionToken {
             map_version: u64::MAX,
@@ -510,6 +529,23 @@ mod tests {
             &mut Coalescer::default(),
             outbox,
         );
+    }
+
+    #[test]
+    fn close_deadlines_become_equal_and_lose_little_time() {
+        assert_eq!(coarse(4_993), coarse(5_000));
+        for ms in (1..70_000).chain([u32::MAX]) {
+            assert!(coarse(ms) <= ms && ms - coarse(ms) <= ms / 32, "{ms} ms");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stopping_router_rejects_new_operations_as_not_applied() {
+        let (service, outbox) = (service(), Arc::new(Outbox::new()));
+        let batch = [get_that_waits_forever()].into_iter().collect();
+        assert_eq!(service.take_in(&Caller::anyone(), batch, &outbox, true), Ok(1));
+        let answer = outbox.take().0.remove(0).encoded_answers().next().unwrap().unwrap();
+        assert_eq!(status::error_from_wire(*answer.error.unwrap()).code(), "STOPPED");
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,7 +21,7 @@ const REPEAT: Duration = Duration::from_millis(500);
 /// Part of the deadline that is reserved for sending the response.
 const TRAVEL: Duration = Duration::from_millis(100);
 
-/// The request to a shard-node that starts the change.
+/// A request that asks a shard-node to start a change of primary.
 pub(crate) enum PromotionCommand {
     /// Ask the primary to transfer its role.
     HandOver(internal::HandOverRequest),
@@ -92,7 +92,7 @@ impl AdminService {
         let Some(primary) = newer else { return Ok(None) };
         if primary_change.wanted.is_some_and(|wanted| wanted != primary.node) {
             let reason = format!(
-                "{} became primary of group {} first, in epoch {}; repeat the command if another node should be primary",
+                "{}, not the requested node, became primary of group {} in epoch {}; repeat the command to try again",
                 primary.node, primary_change.group, primary.epoch.0
             );
             return Err(error_to_status(&RequestError::Invalid { reason }));

@@ -192,9 +192,9 @@ fn read_claims(read: &ReadRequest, claims: &Claims) -> Option<ViolationReason> {
 
 /// Runs a check that depends on the options of the keyspace.
 ///
-/// An operator can weaken the options while a request is in flight. A receipt that fails the old options is then
-/// checked against the new ones. If the node has a newer map than this router, the new options are unknown, so the
-/// check uses the weakest possible options.
+/// An operator can weaken the options while a request is in flight. If a receipt fails the check with the old options,
+/// the router repeats the check with the current options. If the responding node has a newer map than this router, the
+/// router does not know the current options and assumes the weakest possible ones.
 fn with_options(
     table: &RoutingTable,
     request: &RoutedRequest,
@@ -236,8 +236,8 @@ fn reaches(achieved: Level, wanted: Level) -> bool {
     }
 }
 
-/// Returns whether a read's receipt contains the proof that its level needs. A session read without a position needs
-/// the same proof as a linearizable read.
+/// Returns whether a read's receipt contains the proof that its level needs. If the session has not seen a log position
+/// yet, a session read needs the same proof as a linearizable read.
 fn is_proved(claims: &Claims, seen: Option<LogPosition>) -> bool {
     let by_primary =
         claims.role == Role::Primary && matches!(claims.basis, StalenessBasis::Lease | StalenessBasis::ConfirmingRound);

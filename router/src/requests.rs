@@ -128,7 +128,7 @@ pub(crate) fn outcome(
 ) -> Result<RoutedRequest, RequestError> {
     let keyspace = keyspace(view, &request.keyspace)?;
     let key = request.idempotency.ok_or_else(|| RequestError::Invalid {
-        reason: "idempotency is missing; set it to the write's idempotency key".into(),
+        reason: "the `idempotency` field is missing; set it to the write's idempotency key".into(),
     })?;
     Ok(RoutedRequest {
         keyspace: keyspace.clone(),

@@ -110,8 +110,8 @@ impl Scan {
         }
     }
 
-    /// Ends the scan with the last page or an error. The span ends first, because the caller's span may end as soon as
-    /// the response arrives.
+    /// Ends the scan by sending the last page or an error. Ends the scan's span before sending, because the caller's
+    /// span may end as soon as the response arrives.
     async fn end(mut self, asked: u64, last: Result<v1::ScanPage, RequestError>, pages: &PageSender) {
         self.span.set("fulcrum.pages", asked);
         self.span.end(last.as_ref().err());
@@ -246,7 +246,7 @@ fn range(start: Bytes, end: Bytes, prefix: &Bytes) -> Result<(Bytes, Bytes), Req
     if !prefix.is_empty() {
         if !start.is_empty() || !end.is_empty() {
             return Err(RequestError::Invalid {
-                reason: "set either prefix, or start and end, but not both".into(),
+                reason: "set either `prefix` or a range (`start`, `end`), but not both".into(),
             });
         }
         return Ok((prefix.clone(), after_prefix(prefix)));

@@ -37,8 +37,8 @@ use tokio::sync::oneshot;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
-/// How long calls in flight may continue when the router shuts down. Pipelines and watches could last forever, so they
-/// end themselves at shutdown.
+/// How long calls in flight may continue when the router shuts down. Pipelines and watches do not wait for this
+/// timeout: they end themselves when the shutdown begins.
 const DRAIN: Duration = Duration::from_secs(5);
 
 const SERVICES: &[&str] = &[

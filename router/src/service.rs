@@ -157,7 +157,7 @@ fn begin<T>(request: &Request<T>, name: &'static str, method: &'static str) -> S
     span
 }
 
-/// Ends the span and returns the response, with its trace context if the trace is recorded.
+/// Ends the span and returns the response. If the trace is recorded, the response carries the span's trace context.
 fn end<T>(span: Span, result: Result<T, RequestError>) -> Result<Response<T>, Status> {
     let context = span.context();
     span.end(result.as_ref().err());

@@ -49,7 +49,7 @@ impl AdminService {
         let (id, table) = changed.map_err(store_error)?;
         self.guard.learn(&table);
         let record = table.tokens.get(&id);
-        let record = record.ok_or_else(|| invalid("another client has since revoked the token"))?;
+        let record = record.ok_or_else(|| invalid("another client revoked the token during this request"))?;
         Ok(Response::new(token_to_wire(id, record)))
     }
 

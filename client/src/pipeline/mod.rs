@@ -55,7 +55,7 @@ pub struct Pipeline {
     lanes: Arc<Lanes>,
 }
 
-/// The error message for a request that ends without a response before its deadline.
+/// The error message for a request that gets no response because the pipeline's background task has stopped.
 const ENDED: &str = "the pipeline's runtime has stopped";
 
 /// An encoded response. The task that awaits the response decodes it.

@@ -186,7 +186,7 @@ impl Runner {
         let (channel, router) = match &self.target {
             LaneTarget::Routers => {
                 let chosen = self.inner.routers.choose();
-                (chosen.channel.clone(), Some(chosen))
+                (chosen.link.transport.clone(), Some(chosen))
             }
             LaneTarget::Node(node, _) => match self.inner.node_channel(*node) {
                 Ok(channel) => (channel, None),
@@ -294,8 +294,8 @@ impl Runner {
     }
 
     fn rejected(&mut self, mut queued: Box<QueuedRequest>, error: RequestError) {
-        // After `IllegalLevel` from a shard-node, retry through a router. The keyspace's replication mode may just have
-        // changed, and a router reads at the new default level.
+        // If a shard-node returns `IllegalLevel`, retry through a router. The keyspace's replication mode may just have
+        // changed, and the router reads at the new mode's default level.
         let asks_router = matches!(
             (&self.target, &error),
             (LaneTarget::Node(..), RequestError::IllegalLevel { .. })
@@ -391,7 +391,8 @@ mod tests {
     use super::*;
     use crate::retry::FinalError;
 
-    /// Returns the error of a write whose deadline passes while it waits for room in the full router lane.
+    /// Returns the error of a write whose deadline passes while it waits for room in the full router lane. `earlier` is
+    /// the failure of the write's previous attempt.
     async fn expired_write(earlier: AttemptError) -> FinalError {
         let (routers, _full) = mpsc::channel(1);
         let until = Instant::now() + Duration::from_millis(20);

@@ -17,7 +17,8 @@ use fulcrum_types::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time that is reserved for looking up the outcome of an unanswered commit. At most a quarter of the remaining time.
+/// Maximum time reserved before the deadline for looking up the outcome of an unanswered commit. The client never
+/// reserves more than a quarter of the remaining time.
 const SETTLE_RESERVE: Duration = Duration::from_secs(1);
 /// The reason reported when an outcome lookup confirms a commit, but the session lacks the receipts of some groups.
 const RECEIPTS_MISSING: &str =
@@ -45,8 +46,8 @@ impl From<Error> for CommitError {
     }
 }
 
-/// Whether a new attempt may commit after this error. This includes `AbortCause::Client`. Only this client knows the
-/// transaction id, so this client's own outcome lookup must have caused such an abort.
+/// Whether a new attempt may commit after this error. An abort with `AbortCause::Client` counts as retryable. Only this
+/// client knows the transaction id, so its own outcome lookup must have caused that abort.
 fn may_commit_anew(error: &RequestError) -> bool {
     let for_us = matches!(
         error,
@@ -59,7 +60,8 @@ fn may_commit_anew(error: &RequestError) -> bool {
 }
 
 impl ClientInner {
-    /// Commits a transaction. Set `in_session` if a session needs the receipts of all groups.
+    /// Commits a transaction. Set `in_session` if the transaction runs in a session, because a session needs the
+    /// receipts of all groups.
     pub(super) async fn commit(
         &self,
         request: CommitRequest,
@@ -91,8 +93,8 @@ impl ClientInner {
                 return Err(unfinished.unknown(reason).into());
             }
         };
-        // Send the commit again to get the details that the lookup lacks: the versions and all receipts, or the key
-        // whose condition did not hold.
+        // The outcome lookup does not return the versions, all receipts, or the key whose condition failed. Send the
+        // commit again to get these details.
         let has_more = match &decided {
             Ok(_) => true,
             Err(error) => failed_on_a_condition(error),

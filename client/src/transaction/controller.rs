@@ -85,8 +85,8 @@ impl AttemptController {
         self.refused = Some(error.clone());
     }
 
-    /// Replaces a deadline error with the last abort, if an earlier attempt was aborted. The abort explains the failure
-    /// better.
+    /// If `error` is a deadline error and an earlier attempt was aborted, returns `GaveUp` with the last abort, which
+    /// explains the failure better. Otherwise returns `error` unchanged.
     pub(super) fn explained(&self, error: Error) -> Error {
         match (&error, &self.refused) {
             (Error::Request(RequestError::DeadlineExceeded), Some(last)) => self.gave_up(last.clone()),

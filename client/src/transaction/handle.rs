@@ -23,7 +23,8 @@ use tokio::time::Instant;
 
 /// One attempt of a transaction, as passed to the closure. Its methods can be called concurrently.
 ///
-/// This handle must not outlive the future of the closure. Otherwise the transaction is not committed.
+/// This handle must be dropped before the closure's future ends. If the handle lives longer, the transaction is not
+/// committed.
 pub struct Transaction {
     attempt: Arc<Attempt>,
 }
@@ -52,8 +53,8 @@ struct AttemptContents {
     writes: Vec<InKeyspace<KeyWrite>>,
     /// Index in `writes` of each written key.
     written: BTreeMap<NamedKey, usize>,
-    /// The first read that failed. The closure may have made decisions without its result, so the attempt must not
-    /// commit.
+    /// The error of the first read that failed. The closure may have made decisions without that read's result, so the
+    /// attempt must not commit.
     failed: Option<Error>,
 }
 
@@ -82,7 +83,8 @@ impl Transaction {
     /// return the first result.
     ///
     /// # Errors
-    /// See [`Error::action`]. After a failed read, the transaction cannot commit, even if the closure ignores the error.
+    /// See [`Error::action`]. After a failed read, the transaction cannot commit, even if the closure ignores the
+    /// error.
     pub async fn get(&self, keyspace: &str, key: impl IntoBytes) -> Result<Option<Bytes>, Error> {
         Ok(self.get_many([(keyspace, key)]).await?.pop().flatten())
     }
@@ -198,7 +200,7 @@ impl Attempt {
         }
     }
 
-    /// Reads current values, even of keys that were read before.
+    /// Reads the current values of `keys` from the servers, even if this attempt has read them before.
     pub(super) async fn read(&self, keys: Vec<NamedKey>, consistent: bool) -> Result<TransactionValues, Error> {
         let asked = keys.len();
         let request = v1::TransactionReadRequest::from(TransactionRead {

@@ -91,7 +91,8 @@ impl Client {
     /// Looks up the outcome of a transaction, given its id or the `UnfinishedTransaction` in
     /// [`Error::UnknownTransaction`].
     ///
-    /// If only the id is known, all groups are asked. [`TransactionLookUp::first_written`] avoids this.
+    /// If the caller supplies only the id, the lookup must query all groups. Use [`TransactionLookUp::first_written`]
+    /// to avoid this.
     pub fn transaction_outcome(&self, transaction: impl Into<UnfinishedTransaction>) -> TransactionLookUp {
         TransactionLookUp {
             client: self.clone(),
@@ -103,8 +104,8 @@ impl Client {
 }
 
 impl TransactionLookUp {
-    /// Names the first key that the transaction writes. The group of this key records the decision. Without
-    /// [`TransactionLookUp::settle`], only that group is asked.
+    /// Names the first key that the transaction writes. The group of this key records the decision. The lookup then
+    /// queries only that group, unless [`TransactionLookUp::settle`] is also used.
     pub fn first_written(mut self, keyspace: impl Into<String>, key: impl IntoBytes) -> Self {
         self.transaction.first_written = Some(super::handle::named((keyspace, key)));
         self.transaction.verified = false;

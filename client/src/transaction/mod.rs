@@ -60,8 +60,8 @@ use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Default maximum number of attempts. The deadline usually expires first, because pauses last up to 200 ms and
-/// wait-die lets the oldest transaction win.
+/// Default maximum number of attempts. Transactions rarely reach it. Pauses last up to 200 ms, so the deadline usually
+/// expires first, and wait-die lets the oldest transaction win its conflicts.
 const ATTEMPTS: u32 = 32;
 
 /// Runs transactions with common options. Created by [`Client::transactions`]. Clones are cheap.
@@ -126,7 +126,8 @@ impl Client {
         self.transactions().run(run).await
     }
 
-    /// Returns a runner with its own options: session, deadline and number of attempts.
+    /// Returns a `Transactions` handle, on which the caller can set the session, the deadline and the maximum number of
+    /// attempts.
     pub fn transactions(&self) -> Transactions {
         Transactions {
             client: self.clone(),
@@ -146,8 +147,8 @@ impl Transactions {
     /// Runs the closure and commits its reads and writes. If the transaction is aborted, runs the closure again, within
     /// the deadline and the maximum number of attempts.
     ///
-    /// After the commit, the return value of the closure is in [`TransactionResult::outcome`]. If the closure returns an
-    /// error, the transaction ends and nothing is sent.
+    /// After the commit, the return value of the closure is in [`TransactionResult::outcome`]. If the closure returns
+    /// an error, the transaction ends and nothing is sent.
     ///
     /// Two reads of one attempt can see inconsistent states. The commit aborts such an attempt, so act on the values
     /// read only after the commit succeeds. Transactions without writes and conditions take no locks. They commit if
@@ -191,7 +192,7 @@ impl Transactions {
         }
     }
 
-    /// Reads many keys of any keyspaces at one moment, in one call. This is a read-only transaction.
+    /// Reads a consistent snapshot of keys from any keyspaces in one call. This is a read-only transaction.
     ///
     /// # Errors
     /// See [`Error::action`].

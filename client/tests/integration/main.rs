@@ -3,6 +3,7 @@
 
 mod pipeline;
 mod promises;
+mod shared_stream;
 mod smart;
 mod support;
 mod transactions;

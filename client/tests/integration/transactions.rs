@@ -115,8 +115,8 @@ async fn an_aborted_transaction_is_retried_with_a_new_id_and_the_same_priority()
     assert!(sent.iter().all(|commit| commit.priority == Priority(sent[0].id)));
 }
 
-/// Simulates a client that was suspended while replicated time advanced. Its next attempt must start with a current
-/// time.
+/// Simulates a client that was suspended while replicated time advanced, so its attempt fails with `OutcomeExpired`.
+/// The client must request a new client id, which gives the next attempt a current begin time.
 #[tokio::test]
 async fn after_an_expired_attempt_the_client_requests_a_new_client_id() {
     let (fake, client) = connected().await;
@@ -451,8 +451,8 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     );
 }
 
-/// An outcome lookup returns only the receipt of the home group. The session then lacks the positions of the other
-/// groups, so the outcome must stay unknown.
+/// A commit's response is lost, and the outcome lookup returns only the receipt of the home group. The session
+/// therefore lacks the positions of the other groups, so the client must report an unknown outcome.
 #[tokio::test]
 async fn a_commit_in_a_session_stays_unknown_if_receipts_are_missing() {
     let (fake, client) = connected().await;

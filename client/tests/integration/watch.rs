@@ -33,7 +33,8 @@ fn start(position: WatchPosition) -> v1::WatchResponse {
     }
 }
 
-/// Builds a watch response with `puts` changes from one log entry. Its position follows the last change.
+/// Builds a watch response with `puts` changes from the log entry at `index`. The response's watch position is just
+/// after the last change.
 fn reported(index: u64, puts: u32) -> v1::WatchResponse {
     let put = |ordinal| Change {
         position: at(index),

@@ -83,8 +83,8 @@ fn group_line(
         .iter()
         .filter(|r| r.role == i32::from(v1::Role::Primary))
         .max_by_key(|r| r.epoch);
-    // Each replica reports the voters that it cannot reach. Use the shortest list. A replica that reaches a majority
-    // reports an empty list, and longer lists then only come from partitioned replicas.
+    // Each replica reports the voters that it cannot reach, or an empty list if it reaches a majority. Use the shortest
+    // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = known.iter().map(|replica| &replica.missing_voters);
     let missing = missing.min_by_key(|missing| missing.len());
     let peer = |node: NodeId| leader.and_then(|leader| leader.peers.iter().find(|peer| peer.node == node.0));

@@ -63,7 +63,8 @@ fn is_pause((_, cut): &(GroupId, CutOperation)) -> bool {
     matches!(cut, CutOperation::Step(CutStep::Pause { .. }))
 }
 
-/// An intent of an unresolved transaction. Its home group belongs to another keyspace.
+/// Returns an intent of an unresolved transaction whose home group `home` is in keyspace 2, not in the keyspace being
+/// backed up.
 fn intent_of(home: GroupId) -> CutIntent {
     CutIntent {
         key: "k".into(),
@@ -102,7 +103,8 @@ async fn create(store: &ClusterStore, name: &str) {
     store.create_keyspace(name, options).await.unwrap();
 }
 
-/// Creates a cluster with one keyspace, and the backup service of a router that knows it.
+/// Creates a test cluster with one keyspace. Returns a router's backup service for that cluster, and the fake group
+/// client that the service calls.
 async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupClient>) {
     let id = ClusterId::new("test").unwrap();
     let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(SystemClock));

@@ -12,8 +12,8 @@
 //! operation inherits that unknown outcome.
 //!
 //! **Order.** Writes to one group are sent in their order in the message, so two writes of one key are applied in that
-//! order. The exception is a write that must be sent again. For example, the router sends a write again if its key was
-//! locked. A later write of the same key may already be waiting for the lock in the node, and is then applied first.
+//! order. A write that the router must resend can lose its place. For example, the router resends a write whose key was
+//! locked. A later write of the same key may already be waiting for the lock in the node, and is applied first.
 //!
 //! Operations of different messages are not coalesced, because they would have to wait for each other.
 
@@ -42,8 +42,8 @@ pub(crate) struct CoalescedRequest {
     pub(crate) ids: Vec<u64>,
     /// Total size of keys and values.
     pub(crate) bytes: usize,
-    /// Guards for the idempotency keys that the router issued to writes without one. Each key counts as in flight until
-    /// its guard is dropped.
+    /// Guards for the idempotency keys that the router issued for writes that arrived without a key. Each key counts as
+    /// in flight until its guard is dropped.
     pub(crate) key_guards: Vec<IdempotencyKeyGuard>,
 }
 
@@ -60,8 +60,9 @@ impl Coalescer {
         self.gets.take(get)
     }
 
-    /// Buffers a write for its group. If the write cannot be coalesced with the group's buffered writes, returns the
-    /// buffered writes as a request. The caller must send that request first.
+    /// Buffers a write for its group. If the write cannot join the group's earlier buffered writes, returns those
+    /// earlier writes as a request and starts a new buffer. The caller must send the returned request before any later
+    /// request to that group.
     pub(crate) fn take_write(
         &mut self,
         write: SingleWrite<'_>,
@@ -70,7 +71,7 @@ impl Coalescer {
         self.writes.take(write, key_issuer)
     }
 
-    /// Returns the remaining requests.
+    /// Returns the requests for all operations that are still buffered.
     pub(crate) fn rest(self) -> impl Iterator<Item = CoalescedRequest> {
         self.writes.rest().chain(self.gets.rest())
     }

@@ -323,7 +323,7 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
         };
         assert_eq!(found(&request, &linearizable), None);
     }
-    // The router also checks that a lookup's receipt comes from the right group.
+    // The router also checks that the receipt of a write-outcome lookup comes from the right group.
     let request = request(&keyspace, Operation::Outcome(key));
     let reply = Reply::Answered(Box::new(Answered {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),

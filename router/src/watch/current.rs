@@ -7,8 +7,8 @@
 //! **Protocol.** For each page:
 //!
 //! 1. Read the rows after the last key sent, exactly as of some log entry P.
-//! 2. Follow the log to P or slightly further, to an entry C. Send changes of keys that were sent with earlier pages.
-//!    Drop changes of keys after this page, because their page will be read at C or later.
+//! 2. Follow the log up to an entry C, which is P or slightly later. Send the changes to keys of earlier pages. Drop
+//!    the changes to keys of later pages, because those pages will be read at C or later.
 //! 3. Send the page together with the changes of its own keys between P and C. The cursor is now at C.
 //!
 //! The cursor thus keeps up with the log, however large the keyspace is. A watch token issued between two pages resumes

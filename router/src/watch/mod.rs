@@ -5,10 +5,10 @@
 //! the router cannot keep this guarantee, the stream ends with an error that says so. This happens if the log was
 //! compacted, or if an `async` failover lost entries that were already sent.
 //!
-//! **Protocol.** One task per group requests the changes after its cursor, one step at a time ([`follow`]). It requests
-//! the next step when the previous one has been queued for the client. A slow client therefore delays only its own
-//! watch and fills no buffers. Steps go to the primary first, because it has the newest changes, and to another replica
-//! if the primary fails.
+//! **Protocol.** One task per group requests the changes after its cursor, one step at a time ([`follow`]). The task
+//! sends the next request only after it has queued the previous response for the client. A slow client therefore delays
+//! only its own watch and fills no buffers. Requests go to the primary first, because it has the newest changes, and to
+//! another replica if the primary fails.
 //!
 //! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
 //! later message contains the new position of one group.
@@ -100,7 +100,7 @@ pub(crate) async fn open(
     let from = request.from.map(WatchToken::from);
     if from.is_some() && request.include_current {
         return Err(RequestError::Invalid {
-            reason: "set either from or include_current, but not both".into(),
+            reason: "set either `from` or `include_current`, but not both".into(),
         });
     }
     if let Some(token) = &from {

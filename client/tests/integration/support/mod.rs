@@ -71,6 +71,12 @@ pub struct ServerState {
     /// One script of messages for each future watch. The fake server sends a script's messages, then breaks the stream.
     pub scripts: VecDeque<Vec<v1::WatchResponse>>,
     pub requests: usize,
+    /// Number of `Kv.Pipeline` streams that clients have opened.
+    pub streams: usize,
+    /// Number of request messages received on these streams.
+    pub messages: usize,
+    /// Number of gets and puts received as unary calls.
+    pub unary_calls: usize,
     pub opened: u64,
     pub transactions: FakeTransactions,
 }
@@ -232,11 +238,13 @@ impl Kv for FakeServer {
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        self.with(|state| state.unary_calls += 1);
         let answer = self.read(request.get_ref());
         conclude(self.next_reaction(), Response::new(answer)).await
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.with(|state| state.unary_calls += 1);
         let reaction = self.next_reaction();
         let answer = self.write(request.get_ref(), reaction.applies());
         conclude(reaction, Response::new(answer)).await
@@ -320,6 +328,7 @@ impl Kv for FakeServer {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
+        self.with(|state| state.streams += 1);
         let fake = self.clone();
         let answers = stream::try_unfold(request.into_inner(), move |mut requests| {
             let fake = fake.clone();
@@ -327,6 +336,7 @@ impl Kv for FakeServer {
                 let Some(message) = requests.message().await? else {
                     return Ok(None);
                 };
+                fake.with(|state| state.messages += 1);
                 let mut ops: Vec<_> = message.items().map(Result::unwrap).collect();
                 ops.reverse();
                 let mut answers = Vec::new();

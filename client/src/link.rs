@@ -1,0 +1,78 @@
+//! The connection to one server, with the streams that its calls share.
+//!
+//! Clients in one process share a link if they run on the same runtime and reach the server with the same settings.
+//! Calls of different clients can then be batched into one message, which saves most of the per-call work in client and
+//! server.
+
+use crate::calls::{CallStream, KeyCalls, TransactionCalls};
+use crate::transport::Transport;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tokio::runtime::{Handle, Id};
+
+/// The links in use.
+static LINKS: Mutex<Vec<Weak<Link>>> = Mutex::new(Vec::new());
+
+#[derive(Debug)]
+pub(crate) struct Link {
+    /// Only clients of this runtime share the link, because its background tasks stop whenever their runtime does.
+    runtime: Id,
+    pub(crate) transport: Transport,
+    pub(crate) keys: CallStream<KeyCalls>,
+    pub(crate) transactions: CallStream<TransactionCalls>,
+}
+
+impl Link {
+    /// Returns a link with the settings of `transport`. Reuses an existing one if possible. Call it within a runtime.
+    pub(crate) fn shared(transport: Transport) -> Arc<Self> {
+        let runtime = Handle::current().id();
+        let mut links = LINKS.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|link| link.strong_count() > 0);
+        let mut here = links
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|link| link.runtime == runtime);
+        if let Some(link) = here.find(|link| link.transport.has_settings_of(&transport)) {
+            return link;
+        }
+        let link = Arc::new(Self {
+            runtime,
+            transport,
+            keys: CallStream::default(),
+            transactions: CallStream::default(),
+        });
+        links.push(Arc::downgrade(&link));
+        link
+    }
+
+    /// Whether a get, put or delete should use the shared stream now. If calls to an unavailable group fill the stream,
+    /// other calls bypass it. Calls from another runtime also bypass it, because that runtime must not host its task.
+    pub(crate) fn takes_key_call(&self) -> bool {
+        !self.keys.is_crowded() && Handle::current().id() == self.runtime
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, Token};
+
+    fn link(config: Config, address: &str) -> Arc<Link> {
+        Link::shared(config.transport(address).unwrap())
+    }
+
+    #[tokio::test]
+    async fn only_equal_settings_on_one_runtime_share_a_link() {
+        let token = |digit: &str| Token::new(&format!("fulcrum_00000000000000ff_{}", digit.repeat(64)));
+        let with_token = move |digit| Config::new("").token(token(digit).unwrap());
+        let first = link(with_token("1"), "127.0.0.1:1");
+        assert!(Arc::ptr_eq(&first, &link(with_token("1"), "127.0.0.1:1")));
+        assert!(!Arc::ptr_eq(&first, &link(with_token("1"), "127.0.0.1:2")));
+        assert!(!Arc::ptr_eq(&first, &link(with_token("2"), "127.0.0.1:1")));
+        assert!(!Arc::ptr_eq(&first, &link(Config::new(""), "127.0.0.1:1")));
+        let elsewhere = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(async { link(with_token("1"), "127.0.0.1:1") })
+        });
+        assert!(!Arc::ptr_eq(&first, &elsewhere.join().unwrap()));
+    }
+}

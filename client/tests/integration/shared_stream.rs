@@ -1,0 +1,78 @@
+//! Tests which ordinary calls use the shared stream, and which are sent as unary calls.
+
+use crate::support::{FakeServer, Reaction, connected};
+use fulcrum_client::{Client, Config, RequestError};
+use futures::future::join_all;
+
+/// A value size above the limit of 64 KiB for requests on the shared stream.
+const LARGE_BYTES: usize = 65 * 1024;
+
+#[tokio::test]
+async fn concurrent_calls_of_two_clients_share_one_stream_and_few_messages() {
+    const CALLERS: usize = 200;
+    let fake = FakeServer::new(1);
+    let address = fake.start().await.to_string();
+    let first = Client::connect(Config::new(address.clone())).await.unwrap();
+    let second = Client::connect(Config::new(address)).await.unwrap();
+    let keyspaces = [first.keyspace("k"), second.keyspace("k")];
+    let callers = (0..CALLERS).map(|n| {
+        let orders = &keyspaces[n % 2];
+        async move {
+            let written = orders.put(format!("{n}"), format!("v{n}")).await.unwrap();
+            assert!(written.applied());
+            let got = orders.get(format!("{n}")).await.unwrap();
+            assert_eq!(got.value.unwrap().value, format!("v{n}"));
+        }
+    });
+    join_all(callers).await;
+    fake.with(|state| {
+        assert_eq!((state.streams, state.unary_calls), (1, 0));
+        assert_eq!((state.requests, state.applied.len()), (2 * CALLERS, CALLERS));
+        assert!(state.messages <= state.requests / 10, "{} messages", state.messages);
+    });
+}
+
+#[tokio::test]
+async fn a_large_value_is_sent_as_a_unary_call() {
+    let (fake, client) = connected().await;
+    let orders = client.keyspace("k");
+    orders.put("large", "v".repeat(LARGE_BYTES)).await.unwrap();
+    assert_eq!(fake.with(|state| (state.unary_calls, state.messages)), (1, 0));
+    orders.put("small", "v").await.unwrap();
+    assert_eq!(fake.with(|state| (state.unary_calls, state.messages)), (1, 1));
+}
+
+#[tokio::test]
+async fn a_unary_write_with_a_lost_response_is_retried_with_the_same_idempotency_key() {
+    let (fake, client) = connected().await;
+    fake.react([Reaction::Lose, Reaction::Refuse(RequestError::Overloaded)]);
+    let orders = client.keyspace("k");
+    let written = orders.put("a", "v".repeat(LARGE_BYTES)).await.unwrap();
+    assert!(written.applied());
+    fake.with(|state| {
+        assert_eq!((state.unary_calls, state.writes.len()), (3, 3));
+        assert!(state.writes.iter().all(|key| *key == state.writes[0]));
+        assert_eq!(state.index, 1, "applied once");
+    });
+}
+
+#[tokio::test]
+async fn a_call_bypasses_a_stream_that_is_full_of_unanswered_calls() {
+    const STUCK: usize = 1024;
+    let (fake, client) = connected().await;
+    let orders = client.keyspace("k");
+    fake.react((0..STUCK).map(|_| Reaction::Hang));
+    let stuck = join_all((0..STUCK).map(|n| orders.put(format!("{n}"), "v").send()));
+    let all_arrived = async {
+        while fake.with(|state| state.requests) < STUCK {
+            tokio::task::yield_now().await;
+        }
+    };
+    // The callers stop waiting, but the server still has their calls.
+    tokio::select! {
+        _ = stuck => panic!("the server must not answer"),
+        () = all_arrived => {}
+    }
+    orders.put("other", "v").await.unwrap();
+    assert_eq!(fake.with(|state| state.unary_calls), 1);
+}
