@@ -22,7 +22,7 @@ pub(crate) fn rebuild(table: &Path, output: Option<&Path>) -> Result<u8> {
     let text = std::fs::read_to_string(table).with_context(|| format!("cannot read {}", table.display()))?;
     let path = output.map_or_else(|| root().join(DATA_SET), Path::to_owned);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    // The header contains no name and no time, so that the file depends only on the input.
+    // The gzip header contains no file name and no timestamp, so that the output depends only on the input.
     let mut gzip = GzBuilder::new()
         .mtime(0)
         .write(BufWriter::new(file), Compression::best());

@@ -1,8 +1,8 @@
 //! Finds or downloads etcd for tests and clusters.
 //!
-//! If the system has no etcd, Debian's package is unpacked into `target/etcd` (`debian_fetch`), where the tests look
-//! for it. If the download fails, a CI run fails. Outside CI, the command skips the tests that need etcd and prints a
-//! notice.
+//! If the system has no etcd, `debian_fetch` unpacks Debian's package into `target/etcd`, where the tests look for
+//! etcd. If the download fails in CI, the command fails. If it fails outside CI, the command prints a notice and skips
+//! the tests that need etcd.
 
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,7 @@ pub(crate) fn ensure(root: &Path) -> Result<Etcd> {
     if named.is_some() || fetched.is_file() || on_path("etcd").is_some() {
         return Ok(Etcd::There);
     }
-    println!(
+    eprintln!(
         "etcd is missing: downloading Debian's package {} into {} with apt-get, without installing it",
         PACKAGE.name,
         folder.display()
@@ -69,7 +69,7 @@ fn find(root: &Path) -> Option<PathBuf> {
 /// etcd is missing and could not be downloaded.
 pub(crate) fn required(root: &Path) -> Result<PathBuf> {
     if let Etcd::LeftOut(reason) = ensure(root)? {
-        bail!("a cluster needs etcd: install it, or set {VARIABLE} to its path ({reason})");
+        bail!("a cluster needs etcd, which is not available ({reason}): install it, or set {VARIABLE} to its path");
     }
     find(root).context("etcd disappeared after it was found")
 }

@@ -130,7 +130,7 @@ pub(crate) fn ensure_runtime(folder: &Path) -> Result<()> {
     if succeeds_silently(&["image", "inspect", RUNTIME])? || succeeds_silently(&["pull", RUNTIME])? {
         return Ok(());
     }
-    println!("cannot pull {RUNTIME}: building an image of the same name with debootstrap");
+    println!("cannot pull {RUNTIME}; building a replacement with debootstrap, under the same name");
     let tree = bootstrap(folder)?;
     let archive = folder.join("runtime.tar");
     succeeds(

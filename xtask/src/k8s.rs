@@ -117,8 +117,8 @@ fn up(yes: bool) -> Result<u8> {
         println!("Kubernetes must first be built in target/k8s. This one-time build takes 30 minutes and 5 GB");
     }
     println!(
-        "this creates 3 containers with extended privileges, a network, volumes and images in docker, all named \
-         fulcrum-k8s-*. It also changes the routes of this machine"
+        "this creates a docker network, volumes, images and 3 containers, all named fulcrum-k8s-*. The containers \
+         have extended privileges. The command also adds network routes to this machine"
     );
     if !yes && !agreed()? {
         println!("nothing was changed");
@@ -182,12 +182,13 @@ fn image() -> String {
     std::env::var("FULCRUM_IMAGE").unwrap_or_else(|_| format!("fulcrum:{}", env!("CARGO_PKG_VERSION")))
 }
 
-/// Prefers the release build of `fulcrum`, because the load runs on the same machine as the cluster.
+/// Returns the path of the `fulcrum` binary that generates the load. Prefers the release build, because it uses less
+/// CPU time, and the cluster runs on the same machine.
 fn command_line_tool() -> Result<PathBuf> {
     let target = root().join("target");
     let built = ["release", "debug"].map(|profile| target.join(profile).join("fulcrum"));
     let found = built.iter().find(|path: &&PathBuf| Path::is_file(path)).cloned();
-    found.context("the workload needs the missing `fulcrum` binary; run `cargo build --release -p fulcrum-cli`")
+    found.context("the workload's `fulcrum` binary is missing; run `cargo build --release -p fulcrum-cli`")
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ mod tasks;
 mod policy;
 mod tidy;
 
+mod bench;
 mod chaos;
 mod cluster;
 mod compose;
@@ -52,8 +53,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests: unit and end-to-end tests, 400 seeds of each simulation (usual mix of modes, `raft`, `paxos`,
-    /// transactions), planted bugs
+    /// Run all tests: unit tests, end-to-end tests, 400 seeds of each simulation, and the planted bugs. The four
+    /// simulations cover all modes mixed, only `raft`, only `paxos`, and transactions
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
@@ -73,7 +74,7 @@ enum Command {
         cargo xtask sim --release --seeds 10000   10,000 seeds, in an optimised build\n  \
         cargo xtask sim --seed 42                 replay one seed. Each seed always gives the same trace hash\n  \
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
-        cargo xtask sim --transactions --seeds 5000  with transactions. --seed also works\n  \
+        cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
         cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
         cargo xtask sim -- --help                 all flags")]
     Sim(PassThrough),
@@ -89,7 +90,12 @@ enum Command {
     #[command(after_help = "`cargo xtask mutants -- --help` lists all flags.")]
     Mutants(PassThrough),
     /// Run the benchmarks in a release build. Results are ratios within one run
-    #[command(after_help = "`cargo xtask bench -- --help` lists all flags.")]
+    #[command(after_help = "Examples:\n  \
+        cargo xtask bench                              compare Fulcrum with etcd, Redis and PostgreSQL\n  \
+        cargo xtask bench --short                      the same with 100,000 keys and 1 round\n  \
+        cargo xtask bench --peers none --work get      only Fulcrum, and only gets\n  \
+        cargo xtask bench --only in-process --enforce  check the speed requirements within one process\n  \
+        cargo xtask bench -- --help                    all flags")]
     Bench(PassThrough),
     /// Inject faults into a cluster of real processes, and check the histories of its clients
     #[command(after_help = "Examples:\n  \
@@ -179,7 +185,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Sim(args) => tasks::sim(args.flags),
         Command::Conformance(args) => tasks::run_binary(&tasks::CONFORMANCE, &args.flags),
         Command::Mutants(args) => tasks::run_binary(&tasks::MUTANTS, &args.flags),
-        Command::Bench(args) => tasks::run_binary(&tasks::BENCH, &args.flags),
+        Command::Bench(args) => bench::run(&args.flags),
         Command::Chaos(args) => chaos::run(&args.flags),
         Command::Cluster(args) => cluster::run(&args),
         Command::Compose(args) => compose::run(&args),

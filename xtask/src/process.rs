@@ -1,9 +1,9 @@
 //! Runs child processes and stops them together with this process.
 //!
 //! Each child leads its own process group, because killing only `cargo` would leave its test binaries running. The
-//! first Ctrl-C, SIGTERM or SIGHUP sends SIGTERM to all groups, the second one kills them. When the leader of a group
-//! ends after a signal, the rest of its group is killed. Starting a child and sending signals take the same lock, so
-//! that no child misses a signal. Children have no standard input.
+//! first Ctrl-C, SIGTERM or SIGHUP sends SIGTERM to all groups, and a second signal kills them. When the leader of a
+//! group ends after a signal, the rest of its group is killed. One lock guards both the start of a child and the
+//! sending of signals, so that no child misses a signal. Children have no standard input.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};

@@ -13,7 +13,7 @@ use crate::{policy, process, tidy};
 pub(crate) struct Binary {
     package: &'static str,
     name: &'static str,
-    /// The cargo profile, unless it is the default.
+    /// The cargo profile to build with. `None` selects the default profile.
     profile: Option<&'static str>,
     /// Cargo features to build it with.
     features: &'static [&'static str],
@@ -36,12 +36,6 @@ pub(crate) const MUTANTS: Binary = Binary {
     name: "mutants",
     profile: None,
     features: &["planted-bugs"],
-};
-pub(crate) const BENCH: Binary = Binary {
-    package: "fulcrum-bench",
-    name: "fulcrum-bench",
-    profile: Some("release"),
-    features: &[],
 };
 
 /// Cargo arguments for the single build that all steps of `cargo xtask test` share. The build contains the planted
@@ -86,7 +80,8 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     })?;
     let simulations = ["", "--mode raft ", "--mode paxos ", "--transactions "];
     let simulations = simulations.map(|kind| (SIM, format!("{kind}--seeds {seeds}")));
-    // The conformance suite needs only 10 seeds, because the simulations run the same checks.
+    // The conformance suite runs with only 10 seeds, because the simulation steps before it already run the same
+    // checks.
     let others = [(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())];
     for (binary, flags) in simulations.into_iter().chain(others) {
         // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
@@ -97,7 +92,7 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     }
     let code = report.finish();
     if let Some(reason) = left_out {
-        println!("NOT RUN: the tests that need etcd. The totals count them as passed ({reason})");
+        println!("NOT RUN: the tests that need etcd ({reason}). The totals below count them as passed");
     }
     println!(
         "{} passed, {} failed, {} ignored",

@@ -1,7 +1,8 @@
 //! `cargo xtask traces check`: tests the traces with third-party collectors.
 //!
-//! The processes send their spans to these collectors (`deploy/otel/relay.py`), which forward them to the tests. A test
-//! fails if a collector drops or changes a span. pip installs the collectors. `.ci/run` does not run this command.
+//! The cluster's processes send their spans to the collectors, which forward them to the tests. A test fails if a
+//! collector drops or changes a span. This command installs the collectors with pip, and `deploy/otel/relay.py` runs
+//! them. `.ci/run` does not run this command.
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};

@@ -21,7 +21,8 @@ fn succeeds(command: &mut Command) -> String {
 impl World {
     fn new() -> Self {
         let programs = Path::new(env!("CARGO_BIN_EXE_xtask")).parent().unwrap().to_owned();
-        // Derive the port from the process id, to avoid the default port and most likely those of concurrent tests.
+        // Derive the base port from the process id. This avoids the default port, and makes a conflict with concurrent
+        // tests unlikely.
         let base_port = 20_000 + u16::try_from(std::process::id() % 190).unwrap() * 200;
         Self {
             folder: tempfile::tempdir().unwrap(),

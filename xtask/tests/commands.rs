@@ -26,6 +26,9 @@ impl Xtask {
         for program in ["sim", "conformance", "mutants"] {
             std::os::unix::fs::symlink(FAKE_CARGO, programs.join(program)).unwrap();
         }
+        let release = folder.path().join("release");
+        std::fs::create_dir(&release).unwrap();
+        std::os::unix::fs::symlink(FAKE_CARGO, release.join("fulcrum-bench")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
         command
             .args(arguments)
@@ -73,11 +76,12 @@ fn flags_and_exit_codes_pass_through() {
 }
 
 #[test]
-fn benchmarks_run_in_a_release_build() {
-    let mut xtask = Xtask::new(&["bench", "--json"]);
+fn benchmarks_run_after_one_release_build_with_the_services() {
+    let mut xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", FAKE_CARGO);
     assert_eq!(xtask.output().status.code(), Some(0));
-    assert!(xtask.calls()[0].contains("--profile release"), "{:?}", xtask.calls());
-    assert!(xtask.calls()[0].ends_with("-- --json"), "{:?}", xtask.calls());
+    let build = "build --locked --release -p fulcrum-bench -p fulcrum-services \
+                 --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router";
+    assert_eq!(xtask.calls(), [build, "--json"]);
 }
 
 #[test]

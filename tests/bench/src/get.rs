@@ -1,5 +1,5 @@
-//! Measures linearizable gets. Single requests go through the router or directly to the primary, and are compared with
-//! a bare echo server. The benchmark also measures pipelined requests.
+//! Measures linearizable gets. Unary calls go through the router or directly to the primary, and are compared with a
+//! bare echo server. The benchmark also measures pipelined requests.
 //!
 //! There is only one shard group, so a single thread answers, as in the echo server. The group's two backups run during
 //! the measurement.
@@ -9,7 +9,8 @@ use crate::echo::BareEcho;
 use crate::load::{KeyDraw, Load, Stopwatch, closed_loop};
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS, FEW_KEYS};
-use anyhow::Result;
+use crate::unary::UnaryKeyspace;
+use anyhow::{Context, Result};
 use fulcrum_client::{Client, GetResult, Keyspace, PendingResponse, Pipeline};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,14 +28,18 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let smart_client = Client::connect_smart(scenario::config(&cluster)).await?;
     let smart = smart_client.keyspace("users");
     let (pipeline, smart_pipeline) = (client.pipeline(), smart_client.pipeline());
+    let primary = through_router.get(scenario::key(0)).await?.receipt.replica;
+    let primary = cluster.node_address(primary).context("the primary has no address")?;
+    let at_router = UnaryKeyspace::connect(cluster.router_address(), "users").await?;
+    let at_primary = UnaryKeyspace::connect(primary, "users").await?;
     let echo = BareEcho::start().await?;
 
     let mut rounds = Vec::new();
     for round in 0..=plan.rounds {
         let measured = GetRound {
             echo: bare(&echo, plan.round).await?,
-            router: unary(&through_router, plan.round).await?,
-            smart: unary(&smart, plan.round).await?,
+            router: unary(&at_router, plan.round).await?,
+            direct: unary(&at_primary, plan.round).await?,
             pipelined: pipelined(&pipeline, &through_router, plan.round).await?,
             smart_pipelined: pipelined(&smart_pipeline, &smart, plan.round).await?,
         };
@@ -49,7 +54,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
 struct GetRound {
     echo: Load,
     router: Load,
-    smart: Load,
+    direct: Load,
     pipelined: Load,
     smart_pipelined: Load,
 }
@@ -89,11 +94,11 @@ fn rows(rounds: &[GetRound]) -> Vec<Row> {
         )
         .bar(Bar::AtLeast(0.40)),
         ratio(
-            "linearizable get, smart client",
+            "linearizable get, direct to the primary",
             "x echo",
-            |round| &round.smart,
+            |round| &round.direct,
             |round| &round.echo,
-            detail(|round| &round.smart),
+            detail(|round| &round.direct),
         )
         .bar(Bar::AtLeast(0.75)),
         ratio(
@@ -108,7 +113,7 @@ fn rows(rounds: &[GetRound]) -> Vec<Row> {
             "linearizable get, pipeline of a smart client",
             "x unary",
             |round| &round.smart_pipelined,
-            |round| &round.smart,
+            |round| &round.direct,
             pipelined(|round| &round.smart_pipelined),
         )
         .bar(Bar::AtLeast(10.0)),
@@ -124,18 +129,15 @@ async fn bare(echo: &BareEcho, time: Duration) -> Result<Load> {
     .await
 }
 
-pub(crate) async fn unary(keyspace: &Keyspace, time: Duration) -> Result<Load> {
+pub(crate) async fn unary(keyspace: &UnaryKeyspace, time: Duration) -> Result<Load> {
     among(keyspace, FEW_KEYS, CALLERS, time).await
 }
 
-/// Sends single gets for random keys among the first `keys`.
-pub(crate) async fn among(keyspace: &Keyspace, keys: u64, callers: usize, time: Duration) -> Result<Load> {
+/// Sends unary gets for random keys among the first `keys`.
+pub(crate) async fn among(keyspace: &UnaryKeyspace, keys: u64, callers: usize, time: Duration) -> Result<Load> {
     closed_loop(callers, time, |caller| {
         let (keyspace, mut draw) = (keyspace.clone(), KeyDraw::new(caller));
-        move || {
-            let (keyspace, number) = (keyspace.clone(), draw.below(keys));
-            async move { scenario::get(&keyspace, number).await }
-        }
+        move || keyspace.get(draw.below(keys))
     })
     .await
 }

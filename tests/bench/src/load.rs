@@ -16,7 +16,7 @@ pub(crate) struct Load {
     pub(crate) p99_us: f64,
     pub(crate) slowest_us: f64,
     pub(crate) answered: u64,
-    /// CPU time per response, in microseconds. Includes the whole process with its servers.
+    /// CPU time per response, in microseconds. It covers the whole process, including the servers that run in it.
     pub(crate) cpu_us: f64,
 }
 
@@ -81,7 +81,8 @@ impl Stopwatch {
     }
 }
 
-fn with_latencies(load: Load, mut latencies: Vec<u32>) -> Load {
+/// Returns `load` with the percentiles of `latencies` filled in. The latencies are in microseconds.
+pub(crate) fn with_latencies(load: Load, mut latencies: Vec<u32>) -> Load {
     latencies.sort_unstable();
     let at = |share: f64| {
         let position = (latencies.len() as f64 * share) as usize;

@@ -1,9 +1,13 @@
 //! Measures speed relative to a baseline in the same run.
 //!
 //! Absolute numbers vary with the machine, but ratios are stable. Each measurement therefore alternates with its
-//! baseline: a bare tonic echo or a slower way to send the same requests. Both use the same runtimes, and the medians
-//! of all rounds are compared. Every scenario runs in its own process, on a cluster of real services over loopback with
-//! real fsyncs. `docs/decisions/2026-11-23-speed-bars.md` explains the required ratios.
+//! baseline, and the medians of all rounds are compared.
+//!
+//! The default scenario is [`cluster`]. It compares real processes with etcd, Redis Cluster and PostgreSQL.
+//!
+//! Each other scenario runs a whole cluster inside one process, over loopback and with real fsyncs. Its baseline is a
+//! bare tonic echo or a slower way to send the same requests. `docs/decisions/2026-11-23-speed-bars.md` explains the
+//! required ratios.
 
 mod echo;
 mod load;
@@ -11,7 +15,9 @@ mod metrics;
 mod process;
 mod report;
 mod scenario;
+mod unary;
 
+mod cluster;
 mod failover;
 mod get;
 mod million;
@@ -35,27 +41,36 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 #[command(name = "cargo xtask bench", bin_name = "cargo xtask bench")]
 struct Options {
-    /// Run only these scenarios: get, put, txn, million, failover, modes, traces. By default, all except traces run.
+    /// Scenario to run. The default, `cluster`, compares real processes with etcd, Redis and PostgreSQL. It stores its
+    /// data in TMPDIR. `in-process` runs get, put, txn, million, failover and modes, which have requirements. Repeat
+    /// the flag to select some of these, or traces.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// Number of rounds. The medians of all rounds are reported.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(default_value_if("short", "true", "1"))]
     rounds: u32,
-    /// Duration of each round in milliseconds.
+    /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
     round_ms: u64,
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
+    #[arg(default_value_if("short", "true", "100000"))]
     keys: u64,
+    /// Change the defaults to 100,000 keys and 1 round.
+    #[arg(long)]
+    short: bool,
     /// Replication mode of the keyspaces: sync, raft or paxos. The scenario `modes` compares them.
     #[arg(long, default_value = "sync")]
     mode: Mode,
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if a requirement is missed.
+    /// Exit with code 1 if an in-process scenario misses a requirement. The goals of `cluster` are only reported.
     #[arg(long)]
     enforce: bool,
+    #[command(flatten)]
+    cluster: cluster::ClusterOptions,
     #[command(flatten)]
     traced: traces::VariantOptions,
 }
@@ -69,6 +84,22 @@ struct Plan {
     mode: Mode,
 }
 
+impl Options {
+    fn plan(&self) -> Plan {
+        Plan {
+            rounds: self.rounds,
+            round: Duration::from_millis(self.round_ms),
+            keys: self.keys,
+            mode: self.mode,
+        }
+    }
+}
+
+/// The default scenario. It has its own report, so it runs alone.
+const CLUSTER: &str = "cluster";
+/// The name that selects all of [`SCENARIOS`].
+const IN_PROCESS: &str = "in-process";
+/// The in-process scenarios that have requirements.
 const SCENARIOS: [&str; 6] = ["get", "put", "txn", "million", "failover", "modes"];
 /// The scenario that runs only if requested by name. It has no required ratio, and its five clusters are slow to start.
 const IF_NAMED: &str = "traces";
@@ -79,16 +110,24 @@ fn main() -> Result<ExitCode> {
         runtime()?.block_on(traces::serve(&options.traced))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let is_known = |name: &str| name == IF_NAMED || SCENARIOS.contains(&name);
-    if let Some(unknown) = options.only.iter().find(|name| !is_known(name)) {
-        bail!(
-            "unknown scenario '{unknown}'; available scenarios: {}, {IF_NAMED}",
-            SCENARIOS.join(", ")
-        );
+    if options.only.iter().all(|name| name == CLUSTER) {
+        cluster::run(options.plan(), &options.cluster, options.json)?;
+        return Ok(ExitCode::SUCCESS);
     }
-    let rows = match options.only.as_slice() {
+    let mut names: Vec<&str> = Vec::new();
+    for name in options.only.iter().map(String::as_str) {
+        match name {
+            CLUSTER => bail!("cannot combine the scenario {CLUSTER} with other scenarios; run it separately"),
+            IN_PROCESS => names.extend(SCENARIOS),
+            _ if name == IF_NAMED || SCENARIOS.contains(&name) => names.push(name),
+            _ => bail!(
+                "unknown scenario '{name}'; available scenarios: {CLUSTER}, {IN_PROCESS}, {}, {IF_NAMED}",
+                SCENARIOS.join(", ")
+            ),
+        }
+    }
+    let rows = match names.as_slice() {
         [one] => run(one, &options)?,
-        [] => isolated(&SCENARIOS, &options)?,
         some => isolated(some, &options)?,
     };
     if options.json {
@@ -101,12 +140,7 @@ fn main() -> Result<ExitCode> {
 }
 
 fn run(name: &str, options: &Options) -> Result<Vec<Row>> {
-    let plan = Plan {
-        rounds: options.rounds,
-        round: Duration::from_millis(options.round_ms),
-        keys: options.keys,
-        mode: options.mode,
-    };
+    let plan = options.plan();
     let rows = runtime()?.block_on(async {
         match name {
             "get" => get::run(plan).await,
@@ -128,9 +162,9 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 /// Runs each scenario in its own process, so that its memory and threads do not affect the next one.
-fn isolated(names: &[impl AsRef<str>], options: &Options) -> Result<Vec<Row>> {
+fn isolated(names: &[&str], options: &Options) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for name in names.iter().map(AsRef::as_ref) {
+    for &name in names {
         eprintln!("{name} ...");
         let output = std::process::Command::new(std::env::current_exe()?)
             .args(["--json", "--only", name])
@@ -149,4 +183,21 @@ fn isolated(names: &[impl AsRef<str>], options: &Options) -> Result<Vec<Row>> {
         rows.extend(more);
     }
     Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Options;
+    use clap::Parser;
+
+    #[test]
+    fn short_changes_only_the_defaults() {
+        let size = |line: &str| {
+            let options = Options::parse_from(line.split(' '));
+            (options.keys, options.rounds)
+        };
+        assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
+        assert_eq!(size("bench --short"), (100_000, 1));
+        assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
+    }
 }

@@ -1,5 +1,5 @@
-//! Measures one shard-node with a million keys of 100 bytes: its memory, its latency compared to a small keyspace, and
-//! its restart time.
+//! Measures the memory, latency and restart time of one shard-node that holds a million keys with 100-byte values. The
+//! latency is compared with that of a small keyspace.
 
 use crate::Plan;
 use crate::get::among;
@@ -7,6 +7,7 @@ use crate::load::Load;
 use crate::process::resident_mib;
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, FEW_KEYS};
+use crate::unary::UnaryKeyspace;
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Keyspace};
 use fulcrum_local_cluster::LocalCluster;
@@ -31,7 +32,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let loading = begun.elapsed().as_secs_f64();
     let loaded = resident_mib()?;
 
-    let (with_few, with_many) = latencies(&few, &many, plan).await?;
+    let (with_few, with_many) = latencies(&cluster, plan).await?;
     let peak = resident_mib()?.max(loaded);
     let memory = Row::new(
         "memory of a shard-node with 1 million keys",
@@ -80,11 +81,15 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
 
 /// Measures gets in the small and in the large keyspace alternately. There are only a few callers: on a saturated node,
 /// latency would only reflect throughput.
-async fn latencies(few: &Keyspace, many: &Keyspace, plan: Plan) -> Result<(Vec<Load>, Vec<Load>)> {
+async fn latencies(cluster: &LocalCluster, plan: Plan) -> Result<(Vec<Load>, Vec<Load>)> {
+    let node = cluster.nodes().next().and_then(|node| cluster.node_address(node));
+    let node = node.context("the cluster has no node")?;
+    let few = UnaryKeyspace::connect(node, "few").await?;
+    let many = UnaryKeyspace::connect(node, "many").await?;
     let (mut with_few, mut with_many) = (Vec::new(), Vec::new());
     for round in 0..=plan.rounds {
-        let less = among(few, FEW_KEYS, CALLERS, plan.round).await?;
-        let more = among(many, plan.keys, CALLERS, plan.round).await?;
+        let less = among(&few, FEW_KEYS, CALLERS, plan.round).await?;
+        let more = among(&many, plan.keys, CALLERS, plan.round).await?;
         // Discard the first round: it is a warm-up.
         if round > 0 {
             with_few.push(less);

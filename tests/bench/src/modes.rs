@@ -5,9 +5,10 @@ use crate::Plan;
 use crate::load::Load;
 use crate::put;
 use crate::report::{Bar, Row, median};
-use crate::scenario;
+use crate::scenario::{self, CALLERS};
+use crate::unary::UnaryKeyspace;
 use anyhow::{Context, Result};
-use fulcrum_client::{Client, Keyspace, Mode};
+use fulcrum_client::{Client, Mode};
 use fulcrum_local_cluster::LocalCluster;
 
 const MODES: [Mode; 3] = [Mode::Sync, Mode::Raft, Mode::Paxos];
@@ -18,13 +19,14 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let client = Client::connect(scenario::config(&cluster)).await?;
     let mut keyspaces = Vec::new();
     for mode in MODES {
-        keyspaces.push(scenario::keyspace(&client, mode.name(), mode, 3, GROUPS).await?);
+        scenario::keyspace(&client, mode.name(), mode, 3, GROUPS).await?;
+        keyspaces.push(UnaryKeyspace::connect(cluster.router_address(), mode.name()).await?);
     }
     let mut rounds: Vec<Vec<Load>> = Vec::new();
     for round in 0..=plan.rounds {
         let mut loads = Vec::new();
         for keyspace in &keyspaces {
-            loads.push(put::unary(keyspace, plan.round).await?);
+            loads.push(put::unary(keyspace, CALLERS, plan.round).await?);
         }
         // Discard the first round: it is a warm-up.
         if round > 0 {
@@ -56,19 +58,20 @@ fn latency(rounds: &[Vec<Load>], place: usize) -> Row {
 async fn with_a_silent_backup(cluster: &LocalCluster, client: &Client, mode: Mode, plan: Plan) -> Result<Row> {
     let keyspace = scenario::keyspace(client, &format!("{mode}-silent"), mode, 3, 1).await?;
     let primary = keyspace.put("key", "value").await?.receipt.replica;
+    let at_router = UnaryKeyspace::connect(cluster.router_address(), keyspace.name()).await?;
     let backup = cluster.nodes().find(|node| *node != primary);
     cluster.silence_node(backup.context("the cluster has only one node")?);
-    let slowest = slowest(&keyspace, plan).await;
+    let slowest = slowest(&at_router, plan).await;
     cluster.heal_network();
     let name = format!("slowest put in {mode} while a backup is silent");
     let detail = "median of the slowest puts of all rounds".to_owned();
     Ok(Row::new(&name, median(slowest?), "ms", detail).bar(Bar::AtMost(50.0)))
 }
 
-async fn slowest(keyspace: &Keyspace, plan: Plan) -> Result<Vec<f64>> {
+async fn slowest(keyspace: &UnaryKeyspace, plan: Plan) -> Result<Vec<f64>> {
     let mut slowest = Vec::new();
     for _ in 0..plan.rounds {
-        slowest.push(put::unary(keyspace, plan.round).await?.slowest_us / 1e3);
+        slowest.push(put::unary(keyspace, CALLERS, plan.round).await?.slowest_us / 1e3);
     }
     Ok(slowest)
 }

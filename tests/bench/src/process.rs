@@ -1,18 +1,53 @@
-//! Resource usage of this process.
+//! Resource usage of this process and of its children.
 
 use anyhow::{Context, Result};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the resident memory in MiB.
+/// The unit of CPU times in `/proc` (`USER_HZ`).
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Returns the resident memory of this process in MiB.
 pub(crate) fn resident_mib() -> Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").context("cannot read /proc/self/status")?;
+    resident_mib_of(std::process::id())
+}
+
+/// Returns the resident memory of a process in MiB.
+pub(crate) fn resident_mib_of(pid: u32) -> Result<f64> {
+    let path = format!("/proc/{pid}/status");
+    let status = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|rest| rest.trim().strip_suffix(" kB")?.trim().parse::<f64>().ok());
-    Ok(kib.context("/proc/self/status has no VmRSS")? / 1024.0)
+    Ok(kib.with_context(|| format!("{path} has no VmRSS"))? / 1024.0)
 }
 
 /// Returns the CPU time that all threads have used since the process started, in seconds.
 pub(crate) fn cpu_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// Returns the same as [`cpu_seconds`] for another process, in steps of 10 ms. Returns `None` without `/proc`.
+pub(crate) fn cpu_seconds_of(pid: u32) -> Option<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    Some(cpu_ticks(&stat)? as f64 / TICKS_PER_SECOND)
+}
+
+/// Returns the sum of `utime` and `stime` from a `/proc` stat line. They are the 12th and 13th fields after the process
+/// name, which may contain any character.
+fn cpu_ticks(stat: &str) -> Option<u64> {
+    let (_, fields) = stat.rsplit_once(')')?;
+    let times = fields.split_whitespace().skip(11).take(2);
+    times.map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cpu_ticks;
+
+    #[test]
+    fn cpu_time_is_user_time_plus_system_time() {
+        let stat = "7 (a b) c) S 1 7 7 0 -1 4194304 90 0 0 0 120 34 5 6 20 0 1";
+        assert_eq!(cpu_ticks(stat), Some(154));
+        assert_eq!(cpu_ticks(""), None);
+    }
 }

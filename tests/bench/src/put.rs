@@ -1,11 +1,12 @@
-//! Measures durable puts on three replicas, with an fsync before every acknowledgement: single requests of 64 callers,
-//! and pipelined requests.
+//! Measures durable puts on three replicas, which fsync before every acknowledgement. The puts are sent as unary calls
+//! from 64 callers, and as pipelined requests.
 
 use crate::Plan;
 use crate::load::{KeyDraw, Load, Stopwatch, closed_loop};
 use crate::metrics::{Fsyncs, fsyncs};
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS, FEW_KEYS};
+use crate::unary::UnaryKeyspace;
 use anyhow::{Result, ensure};
 use fulcrum_client::{Client, Keyspace, PendingResponse, Pipeline, WriteResult};
 use fulcrum_local_cluster::LocalCluster;
@@ -23,9 +24,10 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let client = Client::connect(scenario::config(&cluster)).await?;
     let keyspace = scenario::keyspace(&client, "users", plan.mode, NODES, 8).await?;
     let pipeline = client.pipeline();
+    let at_router = UnaryKeyspace::connect(cluster.router_address(), "users").await?;
     let mut rounds = Vec::new();
     for round in 0..=plan.rounds {
-        let measured = measure(&cluster, &keyspace, &pipeline, plan.round).await?;
+        let measured = measure(&cluster, &at_router, &keyspace, &pipeline, plan.round).await?;
         // Discard the first round: it is a warm-up.
         if round > 0 {
             rounds.push(measured);
@@ -42,10 +44,16 @@ struct PutRound {
     pipelined_disk: Fsyncs,
 }
 
-async fn measure(cluster: &LocalCluster, keyspace: &Keyspace, pipeline: &Pipeline, time: Duration) -> Result<PutRound> {
+async fn measure(
+    cluster: &LocalCluster,
+    at_router: &UnaryKeyspace,
+    keyspace: &Keyspace,
+    pipeline: &Pipeline,
+    time: Duration,
+) -> Result<PutRound> {
     let before = fsyncs(cluster).await?;
     let begun = Instant::now();
-    let unary = unary(keyspace, time).await?;
+    let unary = unary(at_router, CALLERS, time).await?;
     let unary_seconds = begun.elapsed().as_secs_f64();
     let between = fsyncs(cluster).await?;
     let pipelined = pipelined(pipeline, keyspace, time).await?;
@@ -111,14 +119,12 @@ fn rows(rounds: &[PutRound]) -> Vec<Row> {
     ]
 }
 
-pub(crate) async fn unary(keyspace: &Keyspace, time: Duration) -> Result<Load> {
+/// Sends unary puts for random keys.
+pub(crate) async fn unary(keyspace: &UnaryKeyspace, callers: usize, time: Duration) -> Result<Load> {
     let value = scenario::value();
-    closed_loop(CALLERS, time, |caller| {
+    closed_loop(callers, time, |caller| {
         let (keyspace, value, mut draw) = (keyspace.clone(), value.clone(), KeyDraw::new(caller));
-        move || {
-            let (keyspace, value, number) = (keyspace.clone(), value.clone(), draw.below(FEW_KEYS));
-            async move { scenario::put(&keyspace, number, value).await }
-        }
+        move || keyspace.put(draw.below(FEW_KEYS), value.clone())
     })
     .await
 }

@@ -1,6 +1,6 @@
 //! Code that all scenarios share: the cluster, keyspaces, keys and values.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use fulcrum_client::{Client, Config, Error, Keyspace, KeyspaceSpec, Mode, Mutation, WriteOp};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
@@ -12,6 +12,8 @@ use tokio::time::Instant;
 pub(crate) const CALLERS: usize = 64;
 /// Size of a value in bytes.
 pub(crate) const VALUE_BYTES: usize = 100;
+/// The value of every key.
+pub(crate) const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
 /// Number of keys in a small keyspace.
 pub(crate) const FEW_KEYS: u64 = 10_000;
 
@@ -38,7 +40,7 @@ pub(crate) fn key(number: u64) -> String {
 }
 
 pub(crate) fn value() -> Bytes {
-    Bytes::from(vec![b'v'; VALUE_BYTES])
+    Bytes::copy_from_slice(&VALUE)
 }
 
 /// Creates a keyspace with fsync `always`, and waits until all its groups serve requests.
@@ -70,13 +72,18 @@ pub(crate) async fn keyspace(client: &Client, name: &str, mode: Mode, replicas: 
 
 /// Writes the keys with numbers from 0 to `count`, exclusive.
 pub(crate) async fn fill(keyspace: &Keyspace, count: u64) -> Result<()> {
+    fill_with(keyspace, count, value()).await
+}
+
+/// Like [`fill`], with the given value.
+pub(crate) async fn fill_with(keyspace: &Keyspace, count: u64, value: Bytes) -> Result<()> {
     let mut loaders = JoinSet::new();
     for loader in 0..LOADERS {
-        let keyspace = keyspace.clone();
+        let (keyspace, value) = (keyspace.clone(), value.clone());
         loaders.spawn(async move {
             let mut first = loader * BATCH;
             while first < count {
-                fill_batch(&keyspace, first..count.min(first + BATCH)).await?;
+                fill_batch(&keyspace, first..count.min(first + BATCH), &value).await?;
                 first += LOADERS * BATCH;
             }
             anyhow::Ok(())
@@ -88,8 +95,7 @@ pub(crate) async fn fill(keyspace: &Keyspace, count: u64) -> Result<()> {
     Ok(())
 }
 
-async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>) -> Result<()> {
-    let value = value();
+async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {
     let ops = numbers.map(|number| WriteOp::new(key(number), Mutation::put(value.clone())));
     let ops: Vec<WriteOp> = ops.collect();
     let mut attempts = 0;
@@ -120,6 +126,12 @@ pub(crate) async fn put(keyspace: &Keyspace, number: u64, value: Bytes) -> Resul
     let written = keyspace.put(key(number), value).send().await.map_err(annotate)?;
     ensure!(written.receipt.durable, "the write is not durable");
     Ok(())
+}
+
+/// Parses the value of an account.
+pub(crate) fn balance(value: Option<&[u8]>) -> Result<i64> {
+    let value = value.context("an account is missing")?;
+    Ok(std::str::from_utf8(value)?.parse()?)
 }
 
 pub(crate) fn annotate(error: Error) -> anyhow::Error {

@@ -13,7 +13,8 @@ mod collector;
 use crate::Plan;
 use crate::load::Load;
 use crate::report::{Row, median};
-use crate::scenario::{self, FEW_KEYS};
+use crate::scenario::{self, CALLERS, FEW_KEYS};
+use crate::unary::UnaryKeyspace;
 use crate::{get, put};
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -207,6 +208,7 @@ pub(crate) async fn serve(variant: &VariantOptions) -> Result<()> {
     let keyspace = scenario::keyspace(&client, "users", Mode::Sync, NODES, GROUPS).await?;
     scenario::fill(&keyspace, FEW_KEYS).await?;
     let pipeline = client.pipeline();
+    let at_router = UnaryKeyspace::connect(cluster.router_address(), "users").await?;
     println!("ready");
     while let Some(line) = next_request().await? {
         let (time, load) = line
@@ -215,8 +217,8 @@ pub(crate) async fn serve(variant: &VariantOptions) -> Result<()> {
             .context("the request does not name a load")?;
         let time = Duration::from_millis(time.parse()?);
         let measured = match load {
-            "get" => get::unary(&keyspace, time).await?,
-            "put" => put::unary(&keyspace, time).await?,
+            "get" => get::unary(&at_router, time).await?,
+            "put" => put::unary(&at_router, CALLERS, time).await?,
             "get, pipeline" => get::pipelined(&pipeline, &keyspace, time).await?,
             "put, pipeline" => put::pipelined(&pipeline, &keyspace, time).await?,
             other => bail!("unknown load '{other}'"),

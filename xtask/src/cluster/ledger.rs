@@ -55,7 +55,7 @@ impl Ledger {
         let mut ledger = match std::fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| {
                 format!(
-                    "cannot read {}; stop the listed processes by hand, then remove the file",
+                    "cannot read {}; stop the cluster's processes by hand, then remove the file",
                     file.display()
                 )
             })?,

@@ -218,7 +218,8 @@ fn summary(ledger: &Ledger, programs: &Path) -> String {
            {fulcrum} keyspace create orders\n  \
            {fulcrum} put orders order/1001 paid\n  \
            {fulcrum} status\n\
-         show or stop the cluster: cargo xtask cluster status, cargo xtask cluster down",
+         to show the cluster: cargo xtask cluster status\n\
+         to stop the cluster: cargo xtask cluster down",
         plan.nodes,
         routers.join(", "),
         ledger.folder().display()

@@ -1,7 +1,7 @@
 //! Builds local substitutes for the official images of etcd, Prometheus and the trace collector.
 //!
-//! Each image contains programs from packages, on the base image of `cargo xtask image`. etcd and Prometheus come from
-//! Debian. The trace collector rotel comes from a Python wheel, and needs Python's shared library. Packages are
+//! Each image adds programs from packages to the base image of `cargo xtask image`. etcd and Prometheus come from
+//! Debian. The trace collector, rotel, comes from a Python wheel and needs Python's shared library. Packages are
 //! unpacked below `target/deploy`, not installed.
 
 use std::path::{Path, PathBuf};

@@ -172,7 +172,7 @@ struct User {
 }
 
 impl User {
-    /// Copies `fulcrum` from the image, so that its version is that of the services.
+    /// Copies the `fulcrum` client from the image, so that the client has the same version as the services.
     fn take_from_image() -> Result<Self> {
         let folder = root().join("target/deploy/compose");
         std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
@@ -225,7 +225,7 @@ impl User {
         Ok(trace.to_owned())
     }
 
-    /// Runs a transaction on two keys with a condition that holds.
+    /// Runs a transaction that writes two keys. The transaction has a condition, which is expected to hold.
     fn transfer(&self, router: &str, number: usize) -> Result<()> {
         let script = [
             format!("if {KEYSPACE} key/{number} = 'value {number}'"),

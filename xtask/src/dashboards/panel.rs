@@ -9,7 +9,7 @@ use crate::workspace::entries_of;
 
 /// The folder with the dashboards, one JSON file each.
 pub(super) const FOLDER: &str = "deploy/grafana/dashboards";
-/// The variable value that selects all series, including those without the label.
+/// The value of a dashboard variable that selects all series, including series that lack the variable's label.
 pub(super) const ALL: &str = ".*";
 
 #[derive(Deserialize)]

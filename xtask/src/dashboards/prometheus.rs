@@ -53,7 +53,7 @@ impl Span {
 }
 
 impl Prometheus {
-    /// Starts Prometheus with the processes of the ledger as targets, and waits until it is ready.
+    /// Starts Prometheus and waits until it is ready. Prometheus scrapes the cluster processes that `ledger` lists.
     pub(super) fn start(program: &Path, folder: &Path, address: &str, ledger: &Ledger) -> Result<Self> {
         prepare(folder, ledger).with_context(|| format!("cannot write the configuration into {}", folder.display()))?;
         let log = File::create(folder.join("log")).context("cannot create the log")?;

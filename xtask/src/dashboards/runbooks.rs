@@ -40,7 +40,7 @@ pub(super) fn check(root: &Path, fulcrum: &Path) -> Result<u8> {
                 .find(|flag| !help.contains(*flag)),
         };
         if let Some(missing) = missing {
-            println!("fulcrum {}: no {missing}", usage.command.join(" "));
+            println!("fulcrum {}: no {missing}; a runbook uses it", usage.command.join(" "));
             code = 1;
         }
     }

@@ -35,7 +35,7 @@ fn metrics(text: &str) -> BTreeSet<&str> {
 
 /// Returns a superset of the metric names that the services register. Source files can build names from a prefix
 /// (`"fulcrum_router_{name}"`), so each prefix is combined with the file's other string literals. A check against this
-/// set can miss a wrong name, but never rejects a real one.
+/// set may accept a name that does not exist, but never rejects a name that exists.
 fn registered(tree: &Tree) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let services = tree

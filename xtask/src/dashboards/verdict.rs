@@ -5,8 +5,8 @@ use anyhow::Result;
 use super::panel::{ALL, Dashboard, Query};
 use super::prometheus::{Prometheus, Span};
 
-/// The value of `$__rate_interval`. Grafana uses 4 scrape intervals. The check scrapes every second and adds a margin
-/// for delays on a busy machine.
+/// The value that replaces `$__rate_interval` in queries. Grafana would use 4 scrape intervals, which is 4 s in this
+/// check. This value is longer, because scrapes can be late on a busy machine.
 const RATE_INTERVAL: &str = "10s";
 
 /// Fails if a query returns no number, and prints each such query.

@@ -1,7 +1,8 @@
 //! Finds or downloads kubectl, which contains kustomize.
 //!
-//! The overlays need kubectl 1.21 or newer, but some Debian releases have an older version. With an older version, the
-//! command skips the comparison of `k8s/` with the chart and prints a notice. In CI, the command fails instead.
+//! The kustomize overlays need kubectl 1.21 or newer, but some Debian releases have an older version. If kubectl is too
+//! old, the command prints a notice and skips the comparison of `k8s/` with the Helm chart. In CI, the command fails
+//! instead.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -25,7 +26,7 @@ const OLDEST: u32 = 21;
 pub(crate) enum Kubectl {
     /// The path of kubectl.
     There(PathBuf),
-    /// kubectl is unusable for this reason, so the comparison of `k8s/` with the Helm chart is skipped.
+    /// The reason why kubectl cannot be used. The comparison of `k8s/` with the Helm chart is skipped.
     LeftOut(String),
 }
 
@@ -82,7 +83,7 @@ fn minor(said: &str) -> Option<u32> {
 fn judge(found: Result<PathBuf>, is_ci: bool) -> Result<Kubectl> {
     match found {
         Ok(program) => Ok(Kubectl::There(program)),
-        Err(error) if is_ci => Err(error.context("CI requires the comparison of k8s/ with the chart")),
+        Err(error) if is_ci => Err(error.context("CI needs kubectl to compare k8s/ with the chart")),
         Err(error) => Ok(Kubectl::LeftOut(format!("{error:#}"))),
     }
 }

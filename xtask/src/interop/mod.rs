@@ -39,9 +39,9 @@ Examples:
   cargo xtask interop python node     run only these parts
   cargo xtask interop --programs DIR  use programs that are already built
 
-Needs python3 (3.10 or newer) for the parts python, grpclib and guides, and node (20 or newer) with
-npm for node, buf, protos and guides. pip and npm install packages only into target/interop. If etcd
-is missing, apt-get downloads it.
+Needs python3 (3.10 or newer) for the parts python, grpclib and guides, and Node.js (20 or newer)
+with npm for the parts node, buf, protos and guides. pip and npm install packages only into
+target/interop. If etcd is missing, apt-get downloads it.
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";
 

@@ -19,7 +19,8 @@ const CLUSTER: &str = "secured";
 const READY_WITHIN: Duration = Duration::from_secs(30);
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
-/// Offset of the first port from the base port, above all ports of the first cluster.
+/// Offset from the base port to the first port of the secured cluster. The offset is above all ports of the main test
+/// cluster.
 const PORTS_AT: u16 = 180;
 
 /// The running processes of the cluster that requires TLS and tokens. Dropping this value kills them.

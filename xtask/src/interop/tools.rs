@@ -9,7 +9,7 @@ use crate::deploy::python::{self, Python};
 use crate::process::{self, on_path, succeeds};
 use crate::workspace::root;
 
-const NODE_NEEDED: &str = "install node, version 20 or newer, and npm, then run this command again";
+const NODE_NEEDED: &str = "install Node.js 20 or newer and npm, then run this command again";
 
 /// A tool that a part of the interop tests needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl Tools {
 /// used.
 fn ensure_node(folder: &Path) -> Result<Option<String>> {
     let (Some(node), Some(npm)) = (on_path("node"), on_path("npm")) else {
-        return Ok(Some(format!("node or npm is not on the path; {NODE_NEEDED}")));
+        return Ok(Some(format!("`node` or `npm` is not on the path; {NODE_NEEDED}")));
     };
     let new_enough = "process.exit(parseInt(process.versions.node, 10) < 20 ? 1 : 0)";
     if process::run(Command::new(&node).args(["-e", new_enough]))? != 0 {

@@ -33,10 +33,10 @@ pub(crate) const HELP: &str = "\
 Examples:
   cargo xtask package                             write archive and package to target/packages
   cargo xtask package --programs target/release   use programs that are already built
-  cargo xtask package --test                      also install and remove both
+  cargo xtask package --test                      also test installing and removing them
 
-Needs dpkg-deb. --test needs root, and access to Debian's packages for the first run.
-Exit codes: 0 success, 1 a check failed, 3 a tool or root is missing.";
+Needs dpkg-deb. --test needs root. Its first run also needs access to Debian's packages.
+Exit codes: 0 success, 1 a check failed, 3 a tool is missing or --test was run without root.";
 
 #[derive(Args)]
 pub(crate) struct PackageArgs {

@@ -1,7 +1,8 @@
 //! The guides for clients may only use names that exist in the protocol buffers.
 //!
 //! This rule finds methods, messages, fields and enum values that the guides use but the protocol buffers no longer
-//! define. `cargo xtask interop guides` runs the code of the guides, but needs Python and Node.
+//! define. It only reads the guides, so it works without Python and Node. `cargo xtask interop guides` needs both,
+//! because it runs the code of the guides.
 //!
 //! The rule checks a word in a code block if it appears where an API name can appear: after a dot, before a colon or an
 //! equals sign, or in capital letters with an underscore. The word must be a name in the protocol buffers, or a known

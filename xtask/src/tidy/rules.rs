@@ -78,7 +78,8 @@ pub(super) fn foreign_places(tree: &Tree) -> Vec<Finding> {
     })
 }
 
-/// `#[allow]` and `#[expect]` need a reason. Clippy has such a lint, too, but it also checks generated code.
+/// Every `#[allow]` and `#[expect]` needs a reason. Clippy's lint for this is not used, because it would also report
+/// generated code.
 pub(super) fn reasons(tree: &Tree) -> Vec<Finding> {
     let opens = |line: &str| {
         ["#[allow(", "#![allow(", "#[expect(", "#![expect("]

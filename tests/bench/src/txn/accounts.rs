@@ -1,7 +1,7 @@
 //! Accounts and transfers between them.
 
-use crate::scenario::annotate;
-use anyhow::{Context, Result, bail, ensure};
+use crate::scenario::{annotate, balance};
+use anyhow::{Result, bail, ensure};
 use fulcrum_client::{Client, GroupId, Keyspace, TransactionResult};
 use std::collections::BTreeMap;
 
@@ -96,9 +96,4 @@ impl Accounts {
         ensure!(sum == all, "the total of all accounts changed from {all} to {sum}");
         Ok(())
     }
-}
-
-fn balance(value: Option<&[u8]>) -> Result<i64> {
-    let value = value.context("an account is missing")?;
-    Ok(std::str::from_utf8(value)?.parse()?)
 }

@@ -1,5 +1,5 @@
-//! Measures transfers among a few accounts with an increasing number of callers. There is no requirement for the
-//! result.
+//! Measures transfers among a few accounts with an increasing number of callers. The results are only reported:
+//! they do not have to meet a performance target.
 
 use super::accounts::Accounts;
 use crate::Plan;

@@ -2,7 +2,7 @@
 //! contention.
 //!
 //! There are three replicas and eight groups, with an fsync before every acknowledgement. In each round, the compared
-//! operations run one after another.
+//! operations run one after another. The puts are unary gRPC calls.
 
 mod accounts;
 mod contention;
@@ -10,8 +10,10 @@ mod contention;
 use crate::Plan;
 use crate::load::{KeyDraw, Load, closed_loop};
 use crate::metrics::{Fsyncs, fsyncs, phases};
+use crate::put;
 use crate::report::{Bar, Row, median};
 use crate::scenario::{self, CALLERS, FEW_KEYS, annotate};
+use crate::unary::UnaryKeyspace;
 use accounts::{Accounts, Pair};
 use anyhow::{Context, Result, ensure};
 use fulcrum_client::{Client, Keyspace};
@@ -32,6 +34,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let accounts = Accounts::new(&client, &keyspace);
     let bench = TransactionBench {
         pairs: accounts.open_pairs("pair", CALLERS * PAIRS_EACH).await?.into(),
+        at_router: UnaryKeyspace::connect(cluster.router_address(), "bank").await?,
         cluster,
         client,
         keyspace,
@@ -55,6 +58,7 @@ struct TransactionBench {
     cluster: LocalCluster,
     client: Client,
     keyspace: Keyspace,
+    at_router: UnaryKeyspace,
     accounts: Accounts,
     /// All pairs. Each caller uses [`PAIRS_EACH`] of them.
     pairs: Arc<[Pair]>,
@@ -102,15 +106,7 @@ impl TransactionBench {
     }
 
     async fn puts(&self, callers: usize, time: Duration) -> Result<Load> {
-        let value = scenario::value();
-        closed_loop(callers, time, |caller| {
-            let (keyspace, value, mut draw) = (self.keyspace.clone(), value.clone(), KeyDraw::new(caller));
-            move || {
-                let (keyspace, value, number) = (keyspace.clone(), value.clone(), draw.below(FEW_KEYS));
-                async move { scenario::put(&keyspace, number, value).await }
-            }
-        })
-        .await
+        put::unary(&self.at_router, callers, time).await
     }
 
     /// Commits one write per transaction.

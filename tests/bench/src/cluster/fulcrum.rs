@@ -1,0 +1,285 @@
+//! The Fulcrum cluster: three shard-nodes, one router, and one etcd member as the metadata store.
+//!
+//! All keyspaces have three replicas and the fsync policy `always`. The callers share 16 clients, and each client sends
+//! its requests through the router. The services use their default settings, unless the environment overrides them.
+
+use super::driver::{self, CLIENTS, Caller, CpuTimes, Sample, Turn};
+use super::etcd::Members;
+use super::sandbox::{Program, Sandbox, Server, until_ready};
+use super::work::{ACCOUNTS, Work};
+use crate::Plan;
+use crate::load::KeyDraw;
+use crate::process::{cpu_seconds, cpu_seconds_of, resident_mib_of};
+use crate::scenario::{self, FEW_KEYS, VALUE_BYTES, annotate, balance};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use fulcrum_client::{Client, Config, Keyspace, Pipeline, Range};
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const NODES: u32 = 3;
+const LARGE: &str = "large";
+const SMALL: &str = "small";
+const DEBIT: &str = "debit";
+const CREDIT: &str = "credit";
+/// Each keyspace and its number of groups. The two keyspaces that hold the accounts have 8 groups in total.
+const KEYSPACES: [(&str, u32); 4] = [(LARGE, 8), (SMALL, 8), (DEBIT, 4), (CREDIT, 4)];
+
+const DEADLINE: Duration = Duration::from_secs(20);
+/// Deadline of each attempt to write after a restart. It limits the client's backoff.
+const PROBE_WITHIN: Duration = Duration::from_secs(1);
+const SETTLE_WITHIN: Duration = Duration::from_secs(10);
+/// The nodes count as idle if their total CPU use is below this fraction of one core.
+const SETTLED_BELOW: f64 = 0.25;
+const IDLE_FOR: Duration = Duration::from_secs(5);
+
+/// A running Fulcrum cluster, filled with the benchmark's data: keys for puts and gets, and accounts for transfers.
+pub(super) struct Fulcrum {
+    /// The client for everything except the measured load.
+    control: Client,
+    clients: Vec<(Client, Pipeline)>,
+    keys: u64,
+    router: Server,
+    nodes: Vec<Server>,
+    _metadata: Members,
+}
+
+impl Fulcrum {
+    /// Starts the processes from the directory `programs`, creates the keyspaces and fills them.
+    pub(super) async fn start(sandbox: &Sandbox, programs: &Path, etcd: &Program, plan: Plan) -> Result<Self> {
+        let node = service(&programs.join("fulcrum-shard-node"))?;
+        let router = service(&programs.join("fulcrum-router"))?;
+        let metadata = Members::start(sandbox, etcd, "metadata", 1, "").await?;
+        let store = metadata.urls.join(",");
+        let mut nodes = Vec::new();
+        for number in 1..=NODES {
+            let (name, port) = (format!("node-{number}"), sandbox.port()?);
+            let arguments = format!(
+                "--etcd {store} --listen 127.0.0.1:{port} --node {number} --zone zone-{number} --data-dir {name}"
+            );
+            nodes.push(sandbox.start(&name, &node, &arguments)?);
+        }
+        let address = format!("127.0.0.1:{}", sandbox.port()?);
+        let router = sandbox.start("router", &router, &format!("--etcd {store} --listen {address}"))?;
+        let config = Config::new(address).deadline(DEADLINE);
+        let control = until_ready("Fulcrum", async || connect_to_complete_cluster(&config).await).await?;
+
+        for (name, groups) in KEYSPACES {
+            let keyspace = scenario::keyspace(&control, name, plan.mode, NODES, groups).await?;
+            match name {
+                LARGE => scenario::fill(&keyspace, plan.keys).await?,
+                SMALL => scenario::fill(&keyspace, FEW_KEYS).await?,
+                _ => scenario::fill_with(&keyspace, ACCOUNTS, Bytes::from_static(b"0")).await?,
+            }
+        }
+        let mut clients = Vec::new();
+        for _ in 0..CLIENTS {
+            let client = Client::connect(config.clone()).await?;
+            let pipeline = client.pipeline();
+            clients.push((client, pipeline));
+        }
+        Ok(Self {
+            control,
+            clients,
+            keys: plan.keys,
+            router,
+            nodes,
+            _metadata: metadata,
+        })
+    }
+
+    /// Measures the workload of `turn`, which can be of any kind. Gets and puts use the large keyspace.
+    pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
+        self.measure_in(LARGE, self.keys, turn).await
+    }
+
+    /// Measures gets or puts in the small keyspace.
+    pub(super) async fn measure_few_keys(&self, turn: Turn) -> Result<Sample> {
+        self.measure_in(SMALL, FEW_KEYS, turn).await
+    }
+
+    async fn measure_in(&self, keyspace: &str, keys: u64, turn: Turn) -> Result<Sample> {
+        let clients = self.clients.iter().cycle().take(turn.callers);
+        let callers = clients.map(|(client, pipeline)| FulcrumCaller {
+            client: client.clone(),
+            pipeline: pipeline.clone(),
+            keyspace: client.keyspace(keyspace),
+            value: scenario::value(),
+            work: turn.work,
+            keys,
+        });
+        driver::measure(callers.collect::<Vec<_>>(), turn, || self.cpu_times()).await
+    }
+
+    /// Checks that the balances of all accounts sum to zero.
+    pub(super) async fn check_balances(&self) -> Result<()> {
+        let mut sum = 0;
+        for name in [DEBIT, CREDIT] {
+            let mut rows = Box::pin(self.control.keyspace(name).scan(Range::all()).rows());
+            while let Some(row) = rows.try_next().await.map_err(annotate)? {
+                sum += balance(Some(&row.value.value[..]))?;
+            }
+        }
+        ensure!(sum == 0, "the balances in Fulcrum sum to {sum}, expected 0");
+        Ok(())
+    }
+
+    /// Waits up to 10 s for the nodes to finish their background work. That work would slow down the system that is
+    /// measured next.
+    pub(super) async fn settle(&self) {
+        let until = Instant::now() + SETTLE_WITHIN;
+        while Instant::now() < until {
+            let cores = self.busy_cores(Duration::from_millis(100)).await;
+            if cores.is_none_or(|cores| cores < SETTLED_BELOW) {
+                return;
+            }
+        }
+    }
+
+    /// Returns the resident memory of each node in MiB.
+    pub(super) fn resident_mib(&self) -> Option<Vec<f64>> {
+        self.nodes.iter().map(|node| resident_mib_of(node.pid()).ok()).collect()
+    }
+
+    /// Kills all nodes and starts them again. Returns the time from their start until every group has accepted a put.
+    pub(super) async fn restart(&mut self) -> Result<Duration> {
+        let mut probes = BTreeMap::new();
+        for (name, groups) in KEYSPACES {
+            let keyspace = self.control.keyspace(name).within(PROBE_WITHIN);
+            let (expected, mut number) = (probes.len() + groups as usize, 0_u64);
+            while probes.len() < expected {
+                let key = format!("probe{number}");
+                let got = keyspace.get(&key).within(DEADLINE).send().await.map_err(annotate)?;
+                probes.insert((name, got.receipt.group), (keyspace.clone(), key));
+                number += 1;
+            }
+        }
+        self.nodes.iter_mut().for_each(Server::kill);
+        let begun = Instant::now();
+        self.nodes.iter_mut().try_for_each(Server::restart)?;
+        try_join_all(probes.into_values().map(|(keyspace, key)| first_put(keyspace, key))).await?;
+        Ok(begun.elapsed())
+    }
+
+    /// Returns the CPU use of all nodes together during 5 s without requests, in percent of one core.
+    pub(super) async fn idle_cpu_percent(&self) -> Option<f64> {
+        self.settle().await;
+        Some(self.busy_cores(IDLE_FOR).await? * 100.0)
+    }
+
+    /// Returns the mean number of cores that the nodes use from now until `interval` has passed.
+    async fn busy_cores(&self, interval: Duration) -> Option<f64> {
+        let (before, begun) = (self.node_cpu_seconds()?, Instant::now());
+        sleep(interval).await;
+        Some((self.node_cpu_seconds()? - before) / begun.elapsed().as_secs_f64())
+    }
+
+    fn node_cpu_seconds(&self) -> Option<f64> {
+        self.nodes.iter().map(|node| cpu_seconds_of(node.pid())).sum()
+    }
+
+    fn cpu_times(&self) -> Option<CpuTimes> {
+        Some(CpuTimes {
+            client: cpu_seconds() * 1e6,
+            router: cpu_seconds_of(self.router.pid())? * 1e6,
+            nodes: self.node_cpu_seconds()? * 1e6,
+        })
+    }
+}
+
+fn service(path: &Path) -> Result<Program> {
+    let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
+    Program::find(path).with_context(|| format!("cannot find {}; {advice}", path.display()))
+}
+
+/// Connects to the router. Fails if the router does not reach all nodes yet.
+async fn connect_to_complete_cluster(config: &Config) -> Result<Client> {
+    let client = Client::connect(config.clone()).await?;
+    let nodes = client.admin().status(None).await?.nodes;
+    let ready = nodes
+        .iter()
+        .filter(|node| node.leased && node.unreachable.is_none())
+        .count();
+    ensure!(ready == NODES as usize, "{ready} of {NODES} shard-nodes are ready");
+    Ok(client)
+}
+
+/// Repeats a put until it succeeds. The value is 0, so that the sum of the balances stays the same.
+async fn first_put(keyspace: Keyspace, key: String) -> Result<()> {
+    until_ready("a restarted group", async || {
+        keyspace.put(&key, "0").send().await.map(drop).map_err(annotate)
+    })
+    .await
+}
+
+struct FulcrumCaller {
+    client: Client,
+    pipeline: Pipeline,
+    keyspace: Keyspace,
+    value: Bytes,
+    work: Work,
+    keys: u64,
+}
+
+impl Caller for FulcrumCaller {
+    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+        match self.work {
+            Work::Put => scenario::put(&self.keyspace, draw.below(self.keys), self.value.clone()).await,
+            Work::Get => scenario::get(&self.keyspace, draw.below(self.keys)).await,
+            Work::PipelinedPut => self.pipelined_puts(draw).await,
+            Work::PipelinedGet => self.pipelined_gets(draw).await,
+            Work::Transfer => {
+                let (from, to) = (scenario::key(draw.below(ACCOUNTS)), scenario::key(draw.below(ACCOUNTS)));
+                self.transfer(&from, &to).await
+            }
+        }
+    }
+}
+
+impl FulcrumCaller {
+    async fn pipelined_puts(&self, draw: &mut KeyDraw) -> Result<()> {
+        let mut pending = Vec::with_capacity(self.work.depth());
+        for _ in 0..self.work.depth() {
+            let put = self
+                .keyspace
+                .put(scenario::key(draw.below(self.keys)), self.value.clone());
+            pending.push(put.submit(&self.pipeline).await.map_err(annotate)?);
+        }
+        for response in pending {
+            let written = response.await.map_err(annotate)?;
+            ensure!(written.receipt.durable, "a write is not durable");
+        }
+        Ok(())
+    }
+
+    async fn pipelined_gets(&self, draw: &mut KeyDraw) -> Result<()> {
+        let mut pending = Vec::with_capacity(self.work.depth());
+        for _ in 0..self.work.depth() {
+            let get = self.keyspace.get(scenario::key(draw.below(self.keys)));
+            pending.push(get.submit(&self.pipeline).await.map_err(annotate)?);
+        }
+        for response in pending {
+            let got = response.await.map_err(annotate)?;
+            let found = got.value.is_some_and(|value| value.value.len() == VALUE_BYTES);
+            ensure!(found, "a key has no value of {VALUE_BYTES} bytes");
+        }
+        Ok(())
+    }
+
+    /// Reads both balances in one round, then writes both.
+    async fn transfer(&self, from: &str, to: &str) -> Result<()> {
+        self.client
+            .transaction(async |t| -> Result<()> {
+                let found = t.get_many([(DEBIT, from), (CREDIT, to)]).await?;
+                t.put(DEBIT, from, (balance(found[0].as_deref())? - 1).to_string());
+                t.put(CREDIT, to, (balance(found[1].as_deref())? + 1).to_string());
+                Ok(())
+            })
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,214 @@
+//! The Redis Cluster that Fulcrum is compared with: three primaries with two replicas each. All nine servers use
+//! `appendfsync always`.
+//!
+//! Each caller has its own connection to one primary, and uses only keys of that primary. Each batch of `SET` commands
+//! ends with `WAIT 2`, in the same write. `WAIT` confirms that both replicas received the commands, but not that they
+//! synced them. The servers take no snapshots and do not rewrite their append-only files.
+
+use super::driver::{self, Caller, Sample, Turn};
+use super::redis_protocol::{Connection, Reply, command};
+use super::sandbox::{Program, Sandbox, Server, until_ready};
+use super::work::Work;
+use crate::load::KeyDraw;
+use crate::scenario::{self, VALUE, VALUE_BYTES};
+use anyhow::{Context, Result, bail, ensure};
+use futures::future::try_join_all;
+use std::path::Path;
+use std::rc::Rc;
+
+/// The line in the report if Redis is not installed.
+pub(super) const MISSING: &str = "skipped Redis: cannot find redis-server; run `apt-get install redis-server`";
+
+const PRIMARIES: usize = 3;
+const REPLICAS: usize = 2;
+const SLOTS: usize = 16_384;
+/// Number of keys in each batch while the servers are filled.
+const BATCH: usize = 2_000;
+const SETTINGS: &str = "bind 127.0.0.1
+save \"\"
+appendonly yes
+appendfsync always
+auto-aof-rewrite-percentage 0
+repl-diskless-sync-delay 0
+cluster-enabled yes
+cluster-replica-no-failover yes
+";
+
+/// A running Redis Cluster that holds the keys.
+pub(super) struct Redis {
+    pub(super) version: String,
+    primaries: Vec<Primary>,
+    _servers: Vec<Server>,
+}
+
+struct Primary {
+    port: u16,
+    /// Numbers of the keys that hash to this primary's slots.
+    keys: Rc<[u64]>,
+}
+
+impl Redis {
+    /// Starts the servers, forms the cluster and writes the keys. Returns `None` if Redis is not installed.
+    pub(super) async fn start(sandbox: &Sandbox, keys: u64) -> Result<Option<Self>> {
+        let Some(program) = Program::find(Path::new("redis-server")) else {
+            return Ok(None);
+        };
+        let (mut ports, mut servers) = (Vec::new(), Vec::new());
+        for number in 1..=PRIMARIES * (1 + REPLICAS) {
+            let (name, port) = (format!("redis-{number}"), sandbox.port()?);
+            let file = format!("{name}/redis.conf");
+            std::fs::create_dir(sandbox.path().join(&name))?;
+            std::fs::write(
+                sandbox.path().join(&file),
+                format!("port {port}\ndir {name}\n{SETTINGS}"),
+            )?;
+            servers.push(sandbox.start(&name, &program, &file)?);
+            until_ready(&name, async || command(port, "PING").await).await?;
+            ports.push(port);
+        }
+        form_cluster(&ports).await?;
+
+        let mut shares: Vec<Vec<u64>> = vec![Vec::new(); PRIMARIES];
+        for number in 0..keys {
+            shares[owner(slot(&scenario::key(number)))].push(number);
+        }
+        let primaries = ports.iter().zip(shares).map(|(port, share)| Primary {
+            port: *port,
+            keys: share.into(),
+        });
+        let primaries: Vec<Primary> = primaries.collect();
+        try_join_all(primaries.iter().map(fill)).await?;
+        let info = command(ports[0], "INFO server").await?;
+        let version = info.lines().find_map(|line| line.strip_prefix("redis_version:"));
+        Ok(Some(Self {
+            version: version.context("Redis does not report its version")?.to_owned(),
+            primaries,
+            _servers: servers,
+        }))
+    }
+
+    /// Measures puts or gets, pipelined or not.
+    pub(super) async fn measure(&self, turn: Turn) -> Result<Sample> {
+        let mut callers = Vec::new();
+        for primary in self.primaries.iter().cycle().take(turn.callers) {
+            callers.push(RedisCaller {
+                connection: Connection::open(primary.port).await?,
+                keys: primary.keys.clone(),
+                work: turn.work,
+            });
+        }
+        driver::measure(callers, turn, || None).await
+    }
+}
+
+/// Makes the first three servers primaries and the others their replicas. Waits until all replicas are online.
+async fn form_cluster(ports: &[u16]) -> Result<()> {
+    let (primaries, replicas) = ports.split_at(PRIMARIES);
+    for (index, &primary) in primaries.iter().enumerate() {
+        let slots = (0..SLOTS).filter(|slot| owner(*slot) == index);
+        let slots: Vec<String> = slots.map(|slot| slot.to_string()).collect();
+        command(primary, &format!("CLUSTER ADDSLOTS {}", slots.join(" "))).await?;
+        for &other in &ports[index + 1..] {
+            command(other, &format!("CLUSTER MEET 127.0.0.1 {primary}")).await?;
+        }
+    }
+    for (&replica, &primary) in replicas.iter().zip(primaries.iter().cycle()) {
+        let replicate = format!("CLUSTER REPLICATE {}", command(primary, "CLUSTER MYID").await?);
+        until_ready("a Redis replica", async || command(replica, &replicate).await).await?;
+    }
+    for &primary in primaries {
+        until_ready("a Redis primary", async || check_primary(primary).await).await?;
+    }
+    Ok(())
+}
+
+async fn check_primary(port: u16) -> Result<()> {
+    let cluster = command(port, "CLUSTER INFO").await?;
+    ensure!(
+        cluster.contains("cluster_state:ok"),
+        "the cluster does not serve all slots"
+    );
+    let online = command(port, "INFO replication").await?.matches("state=online").count();
+    ensure!(online == REPLICAS, "{online} of {REPLICAS} replicas are online");
+    Ok(())
+}
+
+/// Returns the hash slot of a key without a hash tag: its CRC-16/XMODEM modulo 16,384.
+fn slot(key: &str) -> usize {
+    let mut crc = 0_u16;
+    for byte in key.bytes() {
+        crc ^= u16::from(byte) << 8;
+        for _ in 0..8 {
+            crc = (crc << 1) ^ ((crc >> 15) * 0x1021);
+        }
+    }
+    usize::from(crc) % SLOTS
+}
+
+/// Returns the index of the primary that owns a slot.
+fn owner(slot: usize) -> usize {
+    slot * PRIMARIES / SLOTS
+}
+
+async fn fill(primary: &Primary) -> Result<()> {
+    let mut connection = Connection::open(primary.port).await?;
+    for batch in primary.keys.chunks(BATCH) {
+        set_all(&mut connection, batch.iter().copied()).await?;
+    }
+    Ok(())
+}
+
+/// Writes the keys, and waits up to 20 s for both replicas.
+async fn set_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>) -> Result<()> {
+    for number in numbers {
+        connection.queue(&[b"SET", scenario::key(number).as_bytes(), &VALUE]);
+    }
+    connection.queue(&[b"WAIT", b"2", b"20000"]);
+    connection
+        .exchange(|reply| match reply {
+            Reply::Text(b"OK") | Reply::Integer(2) => Ok(()),
+            other => bail!("expected OK or 2 acknowledging replicas, got {other:?}"),
+        })
+        .await
+}
+
+async fn get_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>) -> Result<()> {
+    for number in numbers {
+        connection.queue(&[b"GET", scenario::key(number).as_bytes()]);
+    }
+    connection
+        .exchange(|reply| match reply {
+            Reply::Text(value) if value.len() == VALUE_BYTES => Ok(()),
+            _ => bail!("a key has no value of {VALUE_BYTES} bytes"),
+        })
+        .await
+}
+
+struct RedisCaller {
+    connection: Connection,
+    keys: Rc<[u64]>,
+    work: Work,
+}
+
+impl Caller for RedisCaller {
+    async fn call(&mut self, draw: &mut KeyDraw) -> Result<()> {
+        let keys = &self.keys;
+        let numbers = (0..self.work.depth()).map(|_| keys[draw.below(keys.len() as u64) as usize]);
+        if self.work.is_get() {
+            get_all(&mut self.connection, numbers).await
+        } else {
+            set_all(&mut self.connection, numbers).await
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SLOTS, owner, slot};
+
+    #[test]
+    fn keys_hash_to_the_same_slots_as_in_redis() {
+        assert_eq!((slot("123456789"), slot("foo")), (0x31c3, 12_182));
+        assert_eq!([0, SLOTS / 2, SLOTS - 1].map(owner), [0, 1, 2]);
+    }
+}

@@ -1,0 +1,276 @@
+//! The report of the scenario `cluster`, as text of at most 100 columns or as JSON.
+
+use super::driver::{CpuTimes, Sample};
+use super::work::{Case, System};
+use crate::load::Load;
+use crate::report::median;
+use crate::scenario::VALUE_BYTES;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
+
+/// All results. Values that come from `/proc` are `None` if it does not exist.
+#[derive(Default, Serialize)]
+pub(super) struct Report {
+    pub(super) mode: &'static str,
+    pub(super) keys: u64,
+    pub(super) rounds: u32,
+    pub(super) round_ms: u128,
+    pub(super) results: Vec<CaseResult>,
+    /// The version of each system that Fulcrum was compared with.
+    pub(super) versions: BTreeMap<&'static str, String>,
+    /// One line for each system that was selected for comparison but is not installed.
+    pub(super) skipped: Vec<&'static str>,
+    /// Resident memory of each shard-node after the last round.
+    pub(super) resident_mib: Option<Vec<f64>>,
+    /// Restart time after all shard-nodes were killed: from their start until every group has accepted a put.
+    pub(super) restart_seconds: f64,
+    /// Total CPU use of all shard-nodes while they receive no requests, in percent of one core.
+    pub(super) idle_cpu_percent: Option<f64>,
+}
+
+/// The results of one case.
+#[derive(Serialize)]
+pub(super) struct CaseResult {
+    work: &'static str,
+    callers: usize,
+    fulcrum: Medians,
+    /// Mean CPU time per operation over all rounds. A single round is too short to measure, because `/proc` counts in
+    /// steps of 10 ms.
+    cpu_us_per_operation: Option<CpuTimes>,
+    peers: Vec<PeerResult>,
+}
+
+#[derive(Serialize)]
+struct PeerResult {
+    peer: &'static str,
+    #[serde(flatten)]
+    medians: Medians,
+    /// Fulcrum's median rate divided by the peer's median rate.
+    ratio: f64,
+    goal: Option<f64>,
+}
+
+/// The medians of all rounds of one system.
+#[derive(Serialize)]
+struct Medians {
+    per_second: f64,
+    p50_us: f64,
+    p99_us: f64,
+}
+
+impl Medians {
+    fn of(samples: &[Sample]) -> Self {
+        let each = |figure: fn(&Load) -> f64| median(samples.iter().map(|sample| figure(&sample.load)).collect());
+        Self {
+            per_second: each(|load| load.per_second),
+            p50_us: each(|load| load.p50_us),
+            p99_us: each(|load| load.p99_us),
+        }
+    }
+}
+
+impl CaseResult {
+    /// Summarises the rounds of a case. Omits the peers that have no samples.
+    pub(super) fn new(case: &Case, samples: &BTreeMap<System, Vec<Sample>>) -> Self {
+        let own = samples.get(&System::Fulcrum).map(Vec::as_slice).unwrap_or_default();
+        let fulcrum = Medians::of(own);
+        let peers = case.peers.iter().filter_map(|(peer, goal)| {
+            let medians = Medians::of(samples.get(peer)?);
+            Some(PeerResult {
+                peer: peer.name(),
+                ratio: fulcrum.per_second / medians.per_second,
+                goal: *goal,
+                medians,
+            })
+        });
+        let peers: Vec<PeerResult> = peers.collect();
+        Self {
+            work: case.work.name(),
+            callers: case.callers,
+            fulcrum,
+            cpu_us_per_operation: cpu_per_operation(own),
+            peers,
+        }
+    }
+}
+
+fn cpu_per_operation(samples: &[Sample]) -> Option<CpuTimes> {
+    let operations = samples.iter().map(|sample| sample.load.answered).sum::<u64>().max(1);
+    let times: Vec<CpuTimes> = samples.iter().map(|sample| sample.cpu).collect::<Option<_>>()?;
+    let mean = |part: fn(&CpuTimes) -> f64| times.iter().map(part).sum::<f64>() / operations as f64;
+    Some(CpuTimes {
+        client: mean(|cpu| cpu.client),
+        router: mean(|cpu| cpu.router),
+        nodes: mean(|cpu| cpu.nodes),
+    })
+}
+
+impl Display for Report {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let (mode, keys) = (self.mode, with_commas(self.keys as f64));
+        writeln!(
+            out,
+            "Fulcrum: {mode}, 3 replicas, 8 groups, {keys} keys of {VALUE_BYTES} bytes"
+        )?;
+        writeln!(
+            out,
+            "rounds: {} of {} ms; rates and latencies are medians",
+            self.rounds, self.round_ms
+        )?;
+        writeln!(out)?;
+        self.write_ratios(out)?;
+        writeln!(out)?;
+        self.write_costs(out)?;
+        writeln!(out)?;
+        self.write_notes(out)
+    }
+}
+
+impl Report {
+    fn write_ratios(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let mut row = |[work, callers, rate, peer, peer_rate, ratio, goal]: [&str; 7]| {
+            let line = format!("{work:16}  {callers:>7}  {rate:>12}  {peer:20}  {peer_rate:>10}  {ratio:>6}  {goal}");
+            writeln!(out, "{}", line.trim_end())
+        };
+        row(["work", "callers", "Fulcrum op/s", "peer", "peer op/s", "ratio", "goal"])?;
+        for case in &self.results {
+            let (callers, rate) = (case.callers.to_string(), with_commas(case.fulcrum.per_second));
+            if case.peers.is_empty() {
+                row([case.work, &callers, &rate, "", "", "", ""])?;
+            }
+            for peer in &case.peers {
+                let (peer_rate, ratio) = (with_commas(peer.medians.per_second), format!("{:.2}", peer.ratio));
+                let goal = match peer.goal {
+                    Some(goal) if peer.ratio >= goal => format!("{goal:<4} met"),
+                    Some(goal) => format!("{goal:<4} missed"),
+                    None => String::new(),
+                };
+                row([case.work, &callers, &rate, peer.peer, &peer_rate, &ratio, &goal])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_costs(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let mut row = |[work, callers, p50, p99, cpu]: [&str; 5]| {
+            writeln!(out, "{work:16}  {callers:>7}  {p50:>8}  {p99:>8}{cpu}")
+        };
+        let has_cpu = self.results.iter().any(|case| case.cpu_us_per_operation.is_some());
+        let heading = if has_cpu {
+            "  CPU us/op: client   router  3 nodes"
+        } else {
+            ""
+        };
+        row(["Fulcrum", "callers", "p50 ms", "p99 ms", heading])?;
+        for case in &self.results {
+            let [p50, p99] = [case.fulcrum.p50_us, case.fulcrum.p99_us].map(|us| format!("{:.2}", us / 1e3));
+            let cpu = match case.cpu_us_per_operation {
+                Some(cpu) => format!("  {:>17.2}  {:>7.2}  {:>7.2}", cpu.client, cpu.router, cpu.nodes),
+                None => String::new(),
+            };
+            row([case.work, &case.callers.to_string(), &p50, &p99, &cpu])?;
+        }
+        Ok(())
+    }
+
+    fn write_notes(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        for (peer, version) in &self.versions {
+            writeln!(out, "version of {peer}: {version}")?;
+        }
+        for line in &self.skipped {
+            writeln!(out, "{line}")?;
+        }
+        if let Some(nodes) = &self.resident_mib {
+            let nodes: Vec<String> = nodes.iter().map(|mib| format!("{mib:.0}")).collect();
+            writeln!(out, "resident memory of the shard-nodes: {} MiB", nodes.join(", "))?;
+        }
+        let seconds = self.restart_seconds;
+        writeln!(
+            out,
+            "restart of all shard-nodes after SIGKILL, until every group accepts a put: {seconds:.2} s"
+        )?;
+        if let Some(percent) = self.idle_cpu_percent {
+            writeln!(out, "idle CPU of all shard-nodes together: {percent:.1} % of one core")?;
+        }
+        Ok(())
+    }
+}
+
+/// Rounds a positive number to an integer, and separates its thousands with commas.
+fn with_commas(number: f64) -> String {
+    let mut text = format!("{number:.0}");
+    for at in (1..text.len().saturating_sub(2)).rev().step_by(3) {
+        text.insert(at, ',');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::work::CASES;
+
+    /// Returns three rounds with the median rate `per_second`.
+    fn samples(per_second: f64, cpu: Option<CpuTimes>) -> Vec<Sample> {
+        let sample = |factor: f64| Sample {
+            load: Load {
+                per_second: per_second * factor,
+                answered: 100,
+                p50_us: 1_500.0,
+                p99_us: 4_000.0,
+                ..Load::default()
+            },
+            cpu,
+        };
+        vec![sample(3.0), sample(1.0), sample(0.5)]
+    }
+
+    /// Returns the lines of a report, with repeated spaces collapsed. The report has samples only for Fulcrum, its
+    /// small keyspace and etcd.
+    fn lines(cpu: Option<CpuTimes>) -> Vec<String> {
+        let samples = BTreeMap::from([
+            (System::Fulcrum, samples(1_200_000.0, cpu)),
+            (System::FewKeys, samples(2_400_000.0, None)),
+            (System::Etcd, samples(200_000.0, None)),
+        ]);
+        let report = Report {
+            results: CASES.iter().map(|case| CaseResult::new(case, &samples)).collect(),
+            skipped: vec![crate::cluster::redis::MISSING, crate::cluster::postgres::MISSING],
+            ..Report::default()
+        };
+        let text = report.to_string();
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        words.map(|words| words.join(" ")).collect()
+    }
+
+    #[test]
+    fn the_tables_show_ratios_goals_and_cpu_time() {
+        let lines = lines(Some(CpuTimes {
+            client: 100.0,
+            router: 250.0,
+            nodes: 900.0,
+        }));
+        for expected in [
+            "durable put 1 1,200,000 etcd 200,000 6.00",
+            "durable put 64 1,200,000 etcd 200,000 6.00 5 met",
+            "pipelined put 64 1,200,000 Fulcrum, 10,000 keys 2,400,000 0.50 0.8 missed",
+            "transfer 64 1,200,000",
+            "transfer 64 1.50 4.00 1.00 2.50 9.00",
+        ] {
+            assert!(lines.iter().any(|line| line == expected), "{expected} in {lines:#?}");
+        }
+    }
+
+    #[test]
+    fn the_report_omits_cpu_time_without_proc() {
+        assert!(!lines(None).iter().any(|line| line.contains("CPU")));
+    }
+
+    #[test]
+    fn commas_separate_thousands() {
+        let numbers = [0.0, 999.4, 999.6, 123_456.0, 1_234_567.0].map(with_commas);
+        assert_eq!(numbers, ["0", "999", "1,000", "123,456", "1,234,567"]);
+    }
+}

@@ -1,0 +1,198 @@
+//! Runs servers as child processes, with free loopback ports and a temporary directory.
+//!
+//! Dropping a [`Server`] stops its process. If `setpriv` of util-linux is installed, the kernel also stops the servers
+//! when this process is killed with SIGKILL. The temporary directory then remains.
+
+use anyhow::{Context, Error, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use std::cell::Cell;
+use std::fs::{File, Permissions};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Lowest port for servers. They use ports below the ephemeral range, so that an outgoing connection cannot take a
+/// server's port before the server starts or restarts.
+const FIRST_PORT: u16 = 10_000;
+/// Offset from a Redis server's client port to its cluster bus port.
+const BUS_OFFSET: u16 = 10_000;
+const RETRY_FOR: Duration = Duration::from_secs(120);
+const RETRY_EVERY: Duration = Duration::from_millis(20);
+const LOG_LINES_SHOWN: usize = 5;
+
+/// An executable file, and how to run it.
+pub(super) struct Program {
+    path: PathBuf,
+    /// The signal that stops the program: SIGKILL or SIGQUIT.
+    pub(super) stop: Signal,
+    /// User id and group id of the process. `None` keeps those of this process.
+    pub(super) user: Option<u32>,
+}
+
+impl Program {
+    /// Finds a program by its path, or by its name in the directories of `PATH`.
+    pub(super) fn find(name: &Path) -> Option<Self> {
+        let mut candidates = vec![name.to_owned()];
+        candidates.extend(search_path().iter().map(|directory| directory.join(name)));
+        let found = candidates.into_iter().find(|path| path.is_file())?;
+        Some(Self {
+            path: std::path::absolute(found).ok()?,
+            stop: Signal::KILL,
+            user: None,
+        })
+    }
+}
+
+/// Returns the directories of `PATH`.
+pub(super) fn search_path() -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).collect()
+}
+
+/// The working directory and the ports of all servers. Dropping it removes the directory.
+pub(super) struct Sandbox {
+    directory: TempDir,
+    next_port: Cell<u16>,
+    has_setpriv: bool,
+}
+
+impl Sandbox {
+    /// Creates the directory in `TMPDIR`.
+    pub(super) fn new() -> Result<Self> {
+        let directory = TempDir::with_prefix("fulcrum-bench-").context("cannot create a temporary directory")?;
+        // PostgreSQL may run as another user.
+        std::fs::set_permissions(directory.path(), Permissions::from_mode(0o755))?;
+        let probe = Command::new("setpriv").args(["--pdeathsig", "KILL", "true"]).output();
+        Ok(Self {
+            directory,
+            // The first port depends on the process id, so that concurrent runs use different ports.
+            next_port: Cell::new(FIRST_PORT + (std::process::id() % 90) as u16 * 100),
+            has_setpriv: probe.is_ok_and(|output| output.status.success()),
+        })
+    }
+
+    /// The path of the directory.
+    pub(super) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Returns a free port that no earlier call has returned.
+    pub(super) fn port(&self) -> Result<u16> {
+        let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
+        let mut ports = self.next_port.get()..FIRST_PORT + BUS_OFFSET;
+        let port = ports.find(|port| is_free(*port) && is_free(*port + BUS_OFFSET));
+        let port = port.context("cannot find a free port on 127.0.0.1")?;
+        self.next_port.set(port + 1);
+        Ok(port)
+    }
+
+    /// Starts a server. Whitespace separates the arguments, and paths in them are relative to the sandbox.
+    pub(super) fn start(&self, name: &str, program: &Program, arguments: &str) -> Result<Server> {
+        let log = self.path().join(format!("{name}.log"));
+        let output = File::create(&log)?;
+        let mut command = self.command(program, arguments);
+        command.stdout(output.try_clone()?).stderr(output);
+        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+        Ok(Server {
+            name: name.to_owned(),
+            stop: program.stop,
+            log,
+            command,
+            child,
+        })
+    }
+
+    /// Runs a program to its end. Fails if the program fails.
+    pub(super) fn run(&self, program: &Program, arguments: &str) -> Result<()> {
+        let name = program.path.display();
+        let output = self.command(program, arguments).output();
+        let output = output.with_context(|| format!("cannot start {name}"))?;
+        let reason = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{name} failed: {reason}");
+        Ok(())
+    }
+
+    fn command(&self, program: &Program, arguments: &str) -> Command {
+        let mut command = Command::new(&program.path);
+        if self.has_setpriv {
+            // `setpriv` replaces itself with the program, so the child's process id is that of the program.
+            let stop = if program.stop == Signal::QUIT { "QUIT" } else { "KILL" };
+            command = Command::new("setpriv");
+            command.args(["--pdeathsig", stop]).arg(&program.path);
+        }
+        if let Some(user) = program.user {
+            command.uid(user).gid(user);
+        }
+        command.args(arguments.split_whitespace());
+        command.current_dir(self.path()).stdin(Stdio::null());
+        command
+    }
+}
+
+/// A child process. Dropping it stops the process. If the process has already failed, the end of its log is printed.
+pub(super) struct Server {
+    name: String,
+    stop: Signal,
+    log: PathBuf,
+    command: Command,
+    child: Child,
+}
+
+impl Server {
+    /// The process id.
+    pub(super) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Stops the process without an orderly shutdown, and waits for its end.
+    pub(super) fn kill(&mut self) {
+        match self.child.try_wait() {
+            // The child is not reaped yet, so its id cannot belong to another process.
+            Ok(None) => {
+                let _ = kill_process(Pid::from_child(&self.child), self.stop);
+                let _ = self.child.wait();
+            }
+            Ok(Some(status)) if !status.success() => {
+                let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+                let lines: Vec<&str> = log.lines().collect();
+                let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+                eprintln!("{} has ended ({status}); the last lines of its log:\n{last}", self.name);
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts a killed server again, with the same arguments.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        let child = self.command.spawn();
+        self.child = child.with_context(|| format!("cannot restart {}", self.name))?;
+        Ok(())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Repeats `probe` every 20 ms until it succeeds. Fails after 120 s with the last error. `what` names the probed thing.
+pub(super) async fn until_ready<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let until = Instant::now() + RETRY_FOR;
+    loop {
+        let error = match timeout_at(until, Box::pin(probe())).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) => error,
+            Err(elapsed) => Error::new(elapsed),
+        };
+        sleep(RETRY_EVERY).await;
+        if Instant::now() >= until {
+            return Err(error.context(format!("{what} is not ready after {} s", RETRY_FOR.as_secs())));
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! `cargo xtask bench`: builds the benchmarks and the services, prepares etcd, and runs `fulcrum-bench`.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::workspace::{cargo, root, target};
+use crate::{etcd, process};
+
+/// `cargo xtask bench`
+///
+/// # Errors
+/// A program cannot be started, or the scenario `cluster` is selected and etcd is missing.
+pub(crate) fn run(flags: &[String]) -> Result<u8> {
+    // Build both packages in one command, so that the dependencies compile only once. Separate builds could select
+    // different features.
+    let mut build = cargo(&[
+        "build",
+        "--locked",
+        "--release",
+        "-p",
+        "fulcrum-bench",
+        "-p",
+        "fulcrum-services",
+    ]);
+    for program in ["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"] {
+        build.args(["--bin", program]);
+    }
+    let built = process::run(&mut build)?;
+    if built != 0 {
+        return Ok(built);
+    }
+    let mut bench = Command::new(target().join("release/fulcrum-bench"));
+    if needs_etcd(flags) {
+        bench.env(etcd::VARIABLE, etcd::required(root())?);
+    }
+    process::run(bench.args(flags))
+}
+
+/// Whether this command must provide etcd: the flags select the scenario `cluster` and do not include `--etcd`.
+fn needs_etcd(flags: &[String]) -> bool {
+    let words: Vec<&str> = flags.iter().flat_map(|flag| flag.split('=')).collect();
+    let is_cluster = !words.contains(&"--only") || words.contains(&"cluster");
+    is_cluster && !words.iter().any(|word| ["--etcd", "--help", "-h"].contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::needs_etcd;
+
+    #[test]
+    fn only_the_scenario_cluster_needs_etcd() {
+        let needs = |line: &str| needs_etcd(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
+        assert!(needs("") && needs("--short") && needs("--only=cluster"));
+        assert!(!needs("--only in-process") && !needs("--help") && !needs("--etcd /opt/etcd"));
+    }
+}
