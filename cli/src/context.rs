@@ -101,7 +101,8 @@ impl Context {
             .map_err(|error| CliError::client("cannot set up encryption", &error))
     }
 
-    /// Returns a keyspace. If a session file is configured, the keyspace uses its session.
+    /// Returns a client handle for the keyspace `name`, and the session file. If a session file is configured, the
+    /// handle uses the session stored in that file.
     pub async fn keyspace(&self, name: &str) -> Result<(Keyspace, SessionFile), CliError> {
         let (client, file) = self.client_in_session().await?;
         let keyspace = client.keyspace(name);

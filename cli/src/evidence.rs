@@ -23,7 +23,8 @@ pub fn losses(certificates: &[&Certificate]) -> Certificates {
     losses
 }
 
-/// Returns the surviving log of each group of a keyspace, with the first index of each epoch.
+/// Describes, for each group of a keyspace, the log that survived all failovers: the first index of each epoch, and the
+/// last index.
 ///
 /// The start of an epoch comes from the loss certificates. Without a certificate, it is the lowest index that a client
 /// saw in the epoch.

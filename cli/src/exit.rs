@@ -50,7 +50,7 @@ Exit codes:
   7  some records of an import were malformed or rejected; the others were written
   8  the demo found a broken guarantee
   9  a transaction was aborted at every attempt; nothing was applied
-  130  stopped by Ctrl-C or SIGTERM; the error states what is left";
+  130  stopped by Ctrl-C or SIGTERM; the error states what was left behind";
 
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -200,7 +200,8 @@ fn remedy_of(error: &Error) -> Option<String> {
             | RequestError::NotReady,
         ) => Some("run `fulcrum status` to see which replicas are missing".to_owned()),
         Error::Request(RequestError::Unauthenticated) => Some(
-            "set a valid token with --token-file, FULCRUM_TOKEN_FILE or FULCRUM_TOKEN; the server logs the reason"
+            "set a valid token with --token-file, FULCRUM_TOKEN_FILE or FULCRUM_TOKEN; the server logs why it \
+             rejected the request"
                 .to_owned(),
         ),
         Error::Request(RequestError::Denied { .. }) => {

@@ -72,8 +72,8 @@ pub struct LoadResult {
 
 /// Writes all records from `source`. Calls `observe` for each attempt to write a batch.
 ///
-/// `stop` is called for each record that could not be written. If it returns true, no further batches start, and this
-/// function returns once the batches in flight have completed.
+/// `stop` is called for each record that could not be written. If `stop` returns true, `load` starts no further batches
+/// and returns once the batches in flight have completed.
 pub async fn load(
     keyspace: &Keyspace,
     source: mpsc::Receiver<NumberedRecord>,
@@ -148,9 +148,9 @@ impl Batches {
 
     /// Returns the next batch, or an empty one at the end of the input.
     ///
-    /// A batch ends before a key that another batch is writing. If the first record has such a key, this method waits
-    /// for the other batch. A batch can contain a key several times, because a group applies the writes of a batch in
-    /// order.
+    /// A batch ends before the first record whose key is in another batch in flight. If the batch would then be empty,
+    /// this method waits for the other batch to complete. One batch can contain a key several times, because a group
+    /// applies the writes of a batch in order.
     async fn next(&self) -> Vec<NumberedRecord> {
         let mut source = self.source.lock().await;
         let mut batch: Vec<NumberedRecord> = Vec::with_capacity(self.most);

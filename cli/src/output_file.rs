@@ -2,7 +2,7 @@
 //!
 //! A regular file is written under a temporary name and renamed when it is complete. A device, a pipe or an open file
 //! of this process (`/dev/stdout`) is written directly, because replacing it with a regular file would damage the
-//! system. For a symbolic link, the target is written and the link stays.
+//! system. If the path is a symbolic link, the data goes to the link's target and the link is kept.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -121,8 +121,8 @@ fn target_of(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many symbolic links"))
 }
 
-/// Returns whether the path names an open file descriptor, such as `/dev/stdout`. Such a link must not be resolved,
-/// because the process that opened the file writes at its own file offset.
+/// Returns whether the path names an open file descriptor, such as `/dev/stdout`. Such a path is a symbolic link. It
+/// must not be resolved, because the process that opened the file writes at its own file offset.
 fn is_open_file(path: &Path) -> bool {
     let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
     folder.is_some_and(|folder| folder.starts_with("/proc"))

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Interval between plain lines.
+/// Interval between the progress lines that are printed instead of a bar when standard error is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
 /// A progress display on standard error.
@@ -77,7 +77,7 @@ impl ProgressDisplay {
         }
     }
 
-    /// Adds completed items.
+    /// Increases the count of completed items by `items`.
     pub fn add(&self, items: u64) {
         let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         state.done += items;

@@ -1,10 +1,11 @@
 //! Computes what a replay must do with each key that has writes in a loss certificate.
 //!
-//! **Guarantee.** Assume that a key has not been written since the surviving and the lost history diverged. Its current
-//! value is then the value at the point of divergence. Applying the lost writes to this value in order reproduces the
-//! result of the lost history. Conditions evaluate as they did in the lost history, duplicate retries again have no
-//! effect, and expired values stay expired. The replay writes the result only if the key is unchanged since the
-//! divergence, which the store checks. A replay therefore never overwrites a newer write and can be repeated safely.
+//! **Guarantee.** A failover splits a group's history into a surviving and a lost history. If a key has not been
+//! written since they diverged, it still has its value from the point of divergence. Applying the lost writes to this
+//! value in order reproduces the result of the lost history. Conditions evaluate as they did in the lost history,
+//! duplicate retries again have no effect, and expired values stay expired. The replay writes the result only if the
+//! key is unchanged since the divergence, and the store checks this condition. A replay therefore never overwrites a
+//! newer write and can be repeated safely.
 //!
 //! **Not covered here.** A lost entry can be a retry of a write that was applied before the divergence. This module
 //! cannot tell such a retry from a new write. The surviving history stores the original write's outcome, so the caller
@@ -72,8 +73,8 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
                 op: op.clone(),
             });
         }
-        // All writes of a batch share one idempotency key. A write is a retry only if an earlier entry has the same
-        // idempotency key. Therefore, add the idempotency keys to `seen` only after the whole entry.
+        // Add this entry's idempotency keys to `seen` only after all its writes are processed. The writes of a batch
+        // share one idempotency key, so adding the key earlier would make them look like retries of each other.
         seen.extend(own);
     }
     let lost = |(key, writes): (&Bytes, Vec<LostWrite>)| LostKey {
@@ -101,8 +102,8 @@ pub enum ReplayAction {
     Same,
     /// Do nothing. The key was written after the lost and the surviving history diverged.
     WrittenSince,
-    /// The key has no value, and tombstones may have expired. A delete after the lost and the surviving history
-    /// diverged can therefore not be ruled out. Contains the action that would otherwise apply.
+    /// The key has no value, and tombstones may have expired. The replay therefore cannot tell whether a client deleted
+    /// the key after the lost and the surviving history diverged. Contains the action to take if no client did.
     Absent(Box<ReplayAction>),
 }
 
@@ -205,8 +206,8 @@ mod tests {
         })
     }
 
-    /// Creates a loss certificate with these lost entries. The entries follow index `COMMON`, the last surviving one,
-    /// and are one second apart.
+    /// Creates a loss certificate with these lost entries. The entries follow `COMMON`, the last index that survived
+    /// the failover. Their timestamps are one second apart.
     fn certificate(entries: Vec<(Option<IdempotencyKey>, Vec<WriteOp>)>) -> Certificate {
         let entry = |(number, (idempotency, writes)): (u64, (Option<IdempotencyKey>, Vec<WriteOp>))| LostEntry {
             position: position(COMMON + 1 + number),

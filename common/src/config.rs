@@ -159,8 +159,8 @@ pub fn check_listen(key: &str, address: SocketAddr, protected: bool) -> Result<(
         return Ok(());
     }
     let reason = format!(
-        "other machines can reach {address} without encryption; listen on 127.0.0.1 or [::1], configure [tls] (for the \
-         metrics port also tls.metrics = true), or set insecure_listen = true"
+        "other machines can reach {address} without encryption; listen on 127.0.0.1 or [::1], configure [tls] (the \
+         metrics port also needs tls.metrics = true), or set insecure_listen = true"
     );
     Err(invalid(key, reason))
 }

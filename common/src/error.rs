@@ -37,7 +37,7 @@ pub enum StartError {
     },
     /// The data belongs to another cluster.
     #[error(
-        "{path} belongs to cluster '{found}', not '{expected}'; choose another data directory, or an empty one",
+        "{path} belongs to cluster '{found}', not '{expected}'; use this cluster's data directory or an empty one",
         path = path.display()
     )]
     OtherCluster {
@@ -127,7 +127,7 @@ impl StartError {
     }
 }
 
-/// Appends the causes of an error to a text. Skips causes if the text already contains their message.
+/// Appends the messages of an error's causes to `text`. Skips each message that `text` already contains.
 #[must_use]
 pub fn chain_of(mut text: String, error: &(dyn std::error::Error + 'static)) -> String {
     let mut source = error.source();

@@ -90,8 +90,8 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         most,
     };
     let voting = options.mode.is_voting();
-    // The number of further backups that can campaign if the first candidate has failed too. In `raft` and `paxos`
-    // there are fewer, because a majority must stay alive.
+    // The number of other backups that can campaign if the first candidate has also failed. The number is lower in
+    // `raft` and `paxos` than in the other modes, because a majority must stay alive.
     let others_in_line = match voting {
         true => (options.replication_factor / 2).saturating_sub(1),
         false => options.replication_factor.saturating_sub(2),
@@ -99,7 +99,7 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
     let mut waits = vec![
         wait(
             Phase::Detect,
-            "a backup's promise to the old primary expires, counted from the last heartbeat",
+            "a backup's promise not to campaign expires (it starts with the last heartbeat)",
             Some("grace"),
             timing.grace.saturating_sub(timing.heartbeat),
             timing.grace,
@@ -130,8 +130,8 @@ pub fn failover_budget(options: &KeyspaceOptions) -> Vec<Wait> {
         let what = "the other backups report their log positions";
         waits.push(wait(Phase::Detect, what, None, Duration::ZERO, CAMPAIGN_INTERVAL));
     }
-    // Each deferral takes two campaign intervals. The candidate then queries the other replicas again, which takes up
-    // to one more interval.
+    // Each time the candidate defers to a more up-to-date replica, it waits two campaign intervals. It then queries the
+    // other replicas again, which takes up to one more interval.
     let others_first = CAMPAIGN_INTERVAL * 3 * DEFERRALS;
     if options.mode == Mode::Async && others_in_line > 0 {
         let what = "the candidate defers to one with a longer log or more connections";

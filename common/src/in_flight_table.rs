@@ -135,7 +135,8 @@ mod tests {
                     table.insert(last, step);
                     map.insert(last, step);
                 }
-                // Usually remove one of the oldest items, sometimes any item or one that does not exist.
+                // Remove an item. Usually pick one of the oldest ids, and sometimes a random id that may not be in the
+                // table.
                 other => {
                     let oldest = map.keys().next().copied().unwrap_or(0);
                     let number = match other {

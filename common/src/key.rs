@@ -1,8 +1,8 @@
 //! Keys, their limits and their slots.
 //!
 //! The slot is the xxh3 hash of the *partition key*, modulo the number of slots. An option of the keyspace determines
-//! the partition key: the part inside the first non-empty `{...}`, or the part before a delimiter. Without such a part,
-//! it is the whole key. Keys with the same partition key always share a slot, and thus a group.
+//! the partition key: the part inside the first non-empty `{...}`, or the part before a delimiter. If a key has no such
+//! part, the whole key is the partition key. Keys with the same partition key always share a slot, and thus a group.
 
 use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use bytes::Bytes;
@@ -118,7 +118,8 @@ pub enum Partitioning {
     /// The part inside the first non-empty `{...}`, otherwise the whole key.
     #[default]
     HashTag,
-    /// The part before the first occurrence of this byte. If there is no such part or it is empty, the whole key.
+    /// The partition key is the part before the first occurrence of this byte. If the byte is missing or comes first,
+    /// the partition key is the whole key.
     Delimiter(u8),
 }
 

@@ -17,9 +17,10 @@ pub const MAX_REPLICATION_FACTOR: u32 = 7;
 /// Maximum number of groups per keyspace.
 pub const MAX_GROUPS: u32 = 127;
 /// Creating a keyspace must fit in one transaction of the metadata store. The transaction writes one configuration per
-/// group, plus the head and one part of the cluster map.
+/// group, plus two keys of the cluster map: its head and the new keyspace's part.
 const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
-/// Upper limit for the `heartbeat`, `lease` and `grace` options. A failover never has to wait longer.
+/// Upper limit for the `heartbeat`, `lease` and `grace` options. It limits how long a failover must wait for the grace
+/// to end.
 const LONGEST_GRACE: Duration = Duration::from_secs(600);
 /// Upper limit for the `idempotency_retention` and `tombstone_retention` options, because the retained write outcomes
 /// and tombstones use memory.
@@ -201,7 +202,7 @@ impl KeyspaceOptions {
             ));
         }
         if self.min_in_sync == 0 {
-            return Err(value("min_in_sync", "the primary is always in sync; use 1 or more"));
+            return Err(value("min_in_sync", "the count includes the primary; use 1 or more"));
         }
         if self.min_in_sync > self.replication_factor {
             return Err(contradiction(
@@ -214,7 +215,7 @@ impl KeyspaceOptions {
             return Err(contradiction(
                 format!("mode = {}", self.mode),
                 "default_level = linearizable",
-                "use level bounded, session or eventual, or set mode = sync, raft or paxos",
+                "set default_level to bounded, session or eventual; or set mode to sync, raft or paxos",
             ));
         }
         if self.mode.is_voting() {
@@ -248,8 +249,8 @@ impl KeyspaceOptions {
         let mode = format!("mode = {}", self.mode);
         let replicas = self.replication_factor;
         if self.fsync != Fsync::Always {
-            let reason = "a replica that loses its vote in a crash can vote twice, which can elect two primaries; use \
-                          fsync = always";
+            let reason = "a replica that forgets its vote in a crash can vote twice, so two primaries can be elected; \
+                          use fsync = always";
             return Err(contradiction(mode, format!("fsync = {}", self.fsync), reason));
         }
         if replicas.is_multiple_of(2) {
@@ -377,7 +378,8 @@ pub struct Keyspace {
     pub id: KeyspaceId,
     /// The name that clients use.
     pub name: String,
-    /// The options that clients can rely on. During a change, these are the weaker of the old and the new options.
+    /// The options that clients can rely on. While `fulcrum keyspace alter` is in progress, each option has its old or
+    /// its new value, whichever guarantees less.
     pub options: KeyspaceOptions,
     /// The group of each slot.
     pub slots: SlotTable,

@@ -16,11 +16,12 @@ pub const MAX_TRANSACTION_KEYS: usize = 1024;
 pub const MAX_TRANSACTION_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of groups that a transaction touches.
 pub const MAX_PARTICIPANTS: usize = 32;
-/// Maximum age of a transaction, from before its first read to its decision, in each group's replicated time.
+/// Maximum time from the start of a transaction attempt to its decision. An attempt starts before its first read.
+/// Each group checks this limit against its own replicated time.
 pub const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(30);
 /// Maximum difference between the replicated times of two groups: 10 years. The limit only serves to catch timestamps
-/// in a wrong unit. Large differences are legitimate, because a group that accepted writes under wrong clocks can stay
-/// ahead after they are corrected.
+/// in a wrong unit. Large differences are legitimate: if a group accepted writes while the wall clocks were wrong, its
+/// replicated time can stay ahead after the clocks are corrected.
 pub const MAX_GROUP_TIME_SPREAD: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Maximum number of rows that one scan of one group returns.
 pub const MAX_SCAN_ROWS: u32 = 10_000;

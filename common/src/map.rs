@@ -162,8 +162,8 @@ pub enum MapError {
     NodeAlive(NodeId),
     /// A node that holds replicas cannot be removed.
     #[error(
-        "{node} was not removed because it still holds replicas (groups: {groups}); run `fulcrum node drain {node}`, \
-         then remove it"
+        "{node} was not removed because it still holds replicas (number of groups: {groups}); run \
+         `fulcrum node drain {node}`, then remove it"
     )]
     NodeInUse {
         /// The node.
@@ -218,8 +218,9 @@ pub struct ClusterMap {
     pub(crate) groups: BTreeMap<GroupId, ShardGroup>,
     pub(crate) next_keyspace: KeyspaceId,
     pub(crate) next_group: GroupId,
-    /// The groups that were removed cleanly: every participant had already resolved all transactions that the group
-    /// committed. Stored as ranges of consecutive ids, mapping the first id to the length.
+    /// The groups that were removed cleanly. A removal is clean if all participants had already resolved every
+    /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
+    /// number of ids.
     pub(crate) drained: BTreeMap<GroupId, u64>,
     by_name: BTreeMap<String, KeyspaceId>,
 }
@@ -302,8 +303,9 @@ impl ClusterMap {
         group < self.next_group && !self.groups.contains_key(&group)
     }
 
-    /// Returns whether a group was removed cleanly: every participant had already resolved all transactions that the
-    /// group committed. A transaction that is still in doubt then cannot have been committed by this group.
+    /// Returns whether a group was removed cleanly. A removal is clean if all participants had already resolved every
+    /// transaction that the group committed. Such a group therefore cannot have committed a transaction that is still
+    /// in doubt.
     #[must_use]
     pub fn is_drained(&self, group: GroupId) -> bool {
         let run = self.drained.range(..=group).next_back();
@@ -520,8 +522,8 @@ impl ClusterMap {
         if self.keyspaces.remove(&id).is_none() {
             return;
         }
-        // Remove the name entry by id, because the name may already belong to a newer keyspace. This can happen because
-        // map changes are applied one by one.
+        // Remove the entry of `by_name` by id, because the name may already belong to a newer keyspace. Map changes are
+        // applied one by one, so the newer keyspace can be inserted before this one is removed.
         self.by_name.retain(|_, named| *named != id);
         self.groups.retain(|_, group| group.keyspace != id);
     }

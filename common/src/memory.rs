@@ -39,8 +39,8 @@ fn machine(root: &Path) -> Option<u64> {
 /// Returns the limits that apply to a control group, given a line `hierarchy:controllers:/path`. The limits of its
 /// ancestors apply too.
 ///
-/// In a container, the path can refer to the host's hierarchy, although only the container's own control group is
-/// mounted, at the root. This function therefore skips control groups that do not exist.
+/// In a container, the path can refer to the host's hierarchy. However, the container mounts only its own control
+/// group, at the root. This function therefore skips control groups that do not exist.
 fn limits(root: &Path, line: &str) -> Vec<u64> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else {

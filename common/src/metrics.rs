@@ -89,7 +89,7 @@ impl<T: MetricVecBuilder> ByKeyspace<T> {
             .collect();
         let stays = labels.get(KEYSPACE).is_none_or(|name| self.keyspaces.has(name));
         if !stays {
-            // A concurrent scrape may have removed it already.
+            // Ignore the error: a concurrent scrape may already have removed the series.
             let _ = self.series.remove(&labels);
         }
         stays

@@ -12,8 +12,8 @@ use std::sync::OnceLock;
 const RESERVE_MAX: u64 = 4096;
 /// Maximum number of table files that one storage engine keeps open. This is the engine's own default.
 const TABLE_FILES_MAX: u64 = 900;
-/// The reserve is divided into this many parts. One part is for everything except table files. Each remaining part
-/// covers the table files of one storage engine in the process.
+/// Number of equal shares into which the reserved file descriptors are divided. One share is for everything except
+/// table files. Each other share is for the table files of one storage engine in the process.
 const SHARES: u64 = 4;
 
 /// Returns how many files the process may open. The first call raises the soft limit to the hard limit.

@@ -129,8 +129,8 @@ pub fn add_group(current: &[GroupId], new: GroupId) -> Vec<GroupId> {
         return table;
     }
     for slots in held.values_mut() {
-        // Slots are later popped from the end of this list. Sorting by hash keeps that choice independent of the slot
-        // number.
+        // The new group takes slots from the end of this list. Sort by hash, so that the slot numbers do not determine
+        // which slots it takes.
         slots.sort_by_key(|slot| StableBuildHasher.hash_one((*slot as u64, new.0)));
     }
     for _ in 0..current.len() / (held.len() + 1) {

@@ -7,7 +7,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 const BACKLOG: u32 = 1024;
 
 /// Disables Nagle's algorithm on an accepted connection, because the algorithm would increase latency by a factor
-/// of 100. The gRPC server does not set `TCP_NODELAY` on connections that its caller accepts.
+/// of 100. The gRPC server does not set `TCP_NODELAY` itself on connections that are accepted elsewhere and passed to
+/// it.
 pub fn without_delay(accepted: &TcpStream) {
     if let Err(error) = accepted.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an accepted connection");
@@ -16,8 +17,8 @@ pub fn without_delay(accepted: &TcpStream) {
 
 /// A port that is bound but not listening yet. Connections are refused until a process listens.
 ///
-/// A service binds its port before it does anything else, so that a port in use is reported immediately. It listens
-/// only once it can respond. Otherwise, an early client would wait for a response instead of trying another server.
+/// A service binds its port first, so that startup fails immediately if the port is in use. The service listens only
+/// once it can respond. If it listened earlier, a client would wait for a response instead of trying another server.
 ///
 /// A reservation can also hold a port for a process that has not started yet. It stops the operating system from
 /// assigning the port to an outgoing connection in the meantime. A server can still listen on the port if it sets

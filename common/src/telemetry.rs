@@ -106,8 +106,8 @@ pub struct TelemetryGuard {
 }
 
 impl TelemetryGuard {
-    /// Sends the remaining traces, within 3 s. Does not block the Tokio runtime, because the exporter needs the runtime
-    /// to send them.
+    /// Sends the remaining traces, within 3 s. Waits on a separate thread, because the exporter cannot send while the
+    /// Tokio runtime is blocked.
     pub async fn shutdown(mut self) {
         if let Some(exporter) = self.exporter.take() {
             let sent = tokio::task::spawn_blocking(move || exporter.shutdown_with_timeout(EXPORT_DEADLINE)).await;

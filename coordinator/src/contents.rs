@@ -99,7 +99,7 @@ impl SplitRead {
         })
     }
 
-    /// Splits into the parts for the core and the positions for [`Self::values`].
+    /// Returns the per-group reads for the two-phase commit core, and the key positions that [`Self::values`] needs.
     pub(crate) fn into_parts(self) -> (Vec<PlannedRead>, Vec<(usize, usize)>) {
         (self.parts, self.positions)
     }

@@ -39,7 +39,7 @@ const LISTS: usize = 4;
 /// Limits on a coordinator's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Maximum number of requests and of transactions in flight. Further requests fail as overloaded.
+    /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub transactions_max: usize,
     /// Limit on the total bytes of keys and values in requests in flight. At this limit, further requests fail as
     /// overloaded.
@@ -246,7 +246,9 @@ impl Coordinator {
                     }
                     TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
                         reason: format!(
-                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; to abort it, set `first_written` to the first key that it writes, and set `first_written_verified`"
+                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; \
+                             to abort the transaction, set `first_written` to the first key that it writes, and set \
+                             `first_written_verified` to true"
                         ),
                     }),
                     _ => Ok(response),
@@ -256,9 +258,9 @@ impl Coordinator {
     }
 
     /// Aborts a transaction unless it is decided. `named` is the client's unverified guess at the home group. Only an
-    /// abort record in the real home group stops a commit, so this function first queries all groups to find it. If no
-    /// group has seen the transaction, the result is `NotSeen`, because a commit can still arrive. Once the transaction
-    /// is 30 s old, groups reject it and the result is `Expired`.
+    /// abort record in the real home group prevents a commit, so this function first queries all groups to find the
+    /// home group. If no group has seen the transaction, nothing is aborted and the result is `NotSeen`: a commit can
+    /// still arrive. Once such a transaction is 30 s old, groups reject it and the result is `Expired`.
     async fn settle(
         &self,
         id: TransactionId,
@@ -296,14 +298,14 @@ impl Coordinator {
         }
         if request.commit {
             let reason = format!(
-                "the home group of {id} still exists, so only that group can commit it; nothing was changed; use \
-                 --abort to abort it unless it is already committed"
+                "the home group of {id} still exists, so only that group can commit the transaction; nothing was \
+                 changed; --abort aborts the transaction unless it is already committed"
             );
             return Err(RequestError::Invalid { reason });
         }
         let mut home = self.participant(request.home)?;
-        // The operator may have named a group other than the home group.
-        // The search has its own timeout, so that a group without a primary cannot block the abort.
+        // Search all groups for the home group, because the operator may have named the wrong group. The search has its
+        // own timeout, so that a group without a primary cannot block the abort.
         let soon = until.min(Instant::now() + LOOK_BEFORE_RESOLVE);
         let all = self.map().transactional_groups().collect();
         if let Ok(response) = self.look_up(id, all, None, soon).await {
@@ -349,7 +351,7 @@ impl Coordinator {
             return Err(RequestError::Invalid {
                 reason: format!(
                     "`begun_at_ms` of {id} is more than {} s ahead of the cluster's clock; nothing was applied; \
-                     use the issue time from `OpenSession` plus the elapsed time",
+                     set it to `issued_at_ms` from `OpenSession` plus the time since that call",
                     MAX_TRANSACTION_AGE.as_secs()
                 ),
             });
@@ -377,7 +379,8 @@ impl Coordinator {
         self.0.groups.clone()
     }
 
-    /// Returns the current cluster map. Waits until it is at least as new as the session's.
+    /// Returns the current cluster map. First waits until the map is at least as new as the map version in the session
+    /// token.
     async fn map_for(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
         self.0.table.catch_up(session.map_version, until).await?;
         Ok(self.map())

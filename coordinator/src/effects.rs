@@ -28,8 +28,8 @@ pub(crate) struct Effects {
     ends: mpsc::UnboundedSender<Event>,
     ended: mpsc::UnboundedReceiver<Event>,
     calls_in_flight: usize,
-    /// Maximum number of calls in flight. A call to an unresponsive group counts until its deadline, even if the core
-    /// stops waiting for it earlier.
+    /// Maximum number of calls in flight. A call to an unresponsive group counts towards this limit until the call's
+    /// deadline, even if the core stops waiting earlier.
     calls_max: usize,
     waiters: HashMap<RequestId, WaitingClient, RandomState>,
     traces: Traces,
@@ -114,7 +114,7 @@ impl Effects {
             Effect::Reply { request, result } => {
                 self.traces.replied(now, request, &result);
                 if let Some(waiter) = self.waiters.remove(&request) {
-                    // The client may have stopped waiting.
+                    // Ignore a send error: the client may have stopped waiting.
                     let _ = waiter.reply.send(result);
                 }
             }
@@ -137,7 +137,7 @@ impl Effects {
         let trace = span.context();
         let respond = move |result: Result<Answered, RequestError>| {
             span.end(result.as_ref().err());
-            // The event loop may have stopped.
+            // Ignore a send error: the event loop may have stopped.
             let _ = ends.send(Event::Answered { call, result });
         };
         self.calls_in_flight += 1;

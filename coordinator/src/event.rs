@@ -54,8 +54,8 @@ pub(crate) enum Wanted {
 
 impl Wanted {
     /// Returns whether the request is cancelled when its client stops waiting. A commit with writes or conditions is
-    /// not cancelled, because its client may only have lost the connection and will retry. That retry would fail if the
-    /// coordinator had aborted the attempt.
+    /// not cancelled, because its client may have lost only the connection and may retry. Cancelling would abort the
+    /// attempt and make that retry fail.
     pub(crate) fn ends_with_its_client(&self) -> bool {
         match self {
             Wanted::Commit(plan) => plan.is_read_only(),

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-/// Interval between ticks. It is half of the core's retry delay for calls. The core also requires at least four ticks
-/// per heartbeat interval.
+/// Interval between ticks. It is half of the pause before the core retries a failed call. It must be at most a quarter
+/// of the core's heartbeat interval.
 const TICK: Duration = Duration::from_millis(25);
 
 /// The core with its inputs and effects.

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of transactions in a list, and the default.
+/// Maximum number of transactions in a list. It is also the default if the request sets no limit.
 const LISTED_MAX: u32 = 1_000;
 /// Number of groups asked concurrently.
 pub(crate) const AT_ONCE: usize = 32;
-/// Time limit for one group to answer. The result lists slower groups in `silent` and still contains the answers of the
-/// remaining groups.
+/// Time limit for one group to answer. A group that exceeds it is listed in the result's `silent` field. The result
+/// still contains the answers of the other groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Coordinator {
@@ -84,8 +84,8 @@ pub(crate) async fn pending_in(
     to: Participant,
     timeout: Duration,
 ) -> (GroupId, Option<Vec<TransactionInfo>>) {
-    // Request as many transactions as the group returns. The group caps the list at `MAX_TRANSACTION_KEYS` and puts
-    // transactions in doubt first.
+    // Set no limit in the request. The group itself caps the list at `MAX_TRANSACTION_KEYS` entries and lists in-doubt
+    // transactions first.
     let operation = Operation::Transaction(TransactionOperation::List { limit: u32::MAX });
     let asked = client.ask(to, operation, timeout);
     let found = match tokio::time::timeout(timeout, asked).await {

@@ -1,8 +1,8 @@
 //! Transactions that span shard groups, by two-phase commit.
 //!
 //! **Guarantees.** Transactions are strictly serializable, also across keyspaces. No transaction stays in doubt. After
-//! any failure, a participant removes the transaction's locks and intents within 5 s. That time counts from when both
-//! the participant and the home group have a primary that can commit.
+//! any failure, a participant removes the transaction's locks and intents within 5 s. The 5 s start once both the
+//! participant and the home group have a primary that can commit.
 //!
 //! **Request path.** `service` decodes a call and computes its deadline. `pipeline` does so for many calls on one
 //! stream. [`plan()`] splits a client's [`CommitRequest`] by group into a [`Plan`](fulcrum_two_phase::Plan) and

@@ -1,4 +1,5 @@
-//! Lets an operator resolve transactions whose home group was removed, together with its recorded decisions.
+//! Lets an operator resolve transactions whose home group was removed. The recorded decisions were lost with that
+//! group.
 //!
 //! Only `fulcrum keyspace drop --force` leaves such transactions. No group can tell for certain how they ended, so the
 //! operator decides. The command is rejected if a participant knows the opposite outcome.
@@ -97,8 +98,8 @@ impl Coordinator {
         Ok(found)
     }
 
-    /// Rejects the operator's decision if the participant `at`, which is not in doubt, has recorded the opposite
-    /// outcome.
+    /// Rejects the operator's decision if the participant `at` has recorded the opposite outcome. Call this only for a
+    /// participant in which the transaction is not in doubt.
     async fn check_end(&self, id: TransactionId, at: Participant, commit: bool) -> Result<(), RequestError> {
         let known = match self.ask_group(at, TransactionOperation::LookUp(id)).await {
             Ok(Answered {
@@ -106,8 +107,8 @@ impl Coordinator {
                 ..
             }) => Some(matches!(decision, Decision::Committed { .. })),
             Ok(_) => None,
-            // A participant that has committed the transaction rejects the lookup as `Invalid`, because it is not the
-            // home group. This error therefore means "committed".
+            // This error means "committed": a participant other than the home group rejects the lookup as `Invalid` if
+            // it has committed the transaction.
             Err(RequestError::Invalid { .. }) => Some(true),
             Err(error) => return Err(error),
         };

@@ -323,7 +323,8 @@ mod tests {
         let (running, mut transactions) = connected().await;
 
         let (read, commit) = (v1::TransactionReadRequest::default(), v1::CommitRequest::default());
-        // Get the errors of the same requests as unary calls. The stream must return the same errors.
+        // First send the two requests as unary calls and record their errors. The stream must return the same errors
+        // for these requests.
         let message = |status: Status| error_from_status(&status).to_string();
         let read_alone = message(transactions.read(read.clone()).await.unwrap_err());
         let commit_alone = message(transactions.commit(commit.clone()).await.unwrap_err());

@@ -326,8 +326,9 @@ async fn a_commit_above_the_memory_limit_is_rejected() {
     assert!(coordinator.commit(write_of(&["other"]), until()).await.is_ok());
 }
 
-/// After it responds to the client, the coordinator keeps the transaction until all participants have resolved it. The
-/// response releases the transaction's share of the memory budget, so the coordinator must free the values then, too.
+/// The coordinator tracks a transaction until all participants have resolved it, which can be after the response to the
+/// client. The response releases the transaction's share of the memory budget. The written values must therefore be
+/// freed at the response, not at the end of tracking.
 #[tokio::test]
 async fn values_are_freed_once_no_call_needs_them() {
     let mut groups = FakeGroups::new(true);
@@ -548,8 +549,8 @@ async fn an_abort_is_recorded_only_at_a_verified_home_group() {
         };
         coordinator.outcome(request, verified, until())
     };
-    // With an unverified home group, no abort is recorded: the transaction could still commit at a different home
-    // group.
+    // The client's `first_written` key is unverified, so the coordinator must record no abort. The key may name the
+    // wrong home group, and the real one could still commit.
     assert_eq!(settle(false).await.unwrap().outcome, TransactionOutcome::NotSeen);
     assert_eq!((groups.count("look_up"), groups.count("decide")), (4, 0));
     let aborted = TransactionOutcome::Aborted(AbortCause::Client);

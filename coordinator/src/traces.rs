@@ -1,8 +1,8 @@
 //! Traces of transactions: one span for each client request, with a child span for each call to a group.
 //!
 //! The core does not know about traces, so this module finds the parent span of each call. For reads and lookups, it
-//! uses the request id in the call. For all other calls, it uses the transaction id. That also covers calls such as
-//! `Resolve` that follow the response to the client.
+//! uses the request id in the call. For all other calls, it uses the transaction id. The transaction id also works for
+//! calls that are sent after the client's response, such as `Resolve`.
 
 use crate::event::Wanted;
 use foldhash::fast::RandomState;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// The end of the `--help` text of all processes.
 const SETTINGS: &str = "\
-Settings are read from the file of --config (TOML), the environment and flags. Later sources override earlier ones.
+Settings are read from the --config file (TOML), the environment and flags. Later sources override earlier ones.
 In the environment, the setting `section.key` is FULCRUM__SECTION__KEY, for example FULCRUM__ETCD__ENDPOINTS.
 Unknown settings are errors. docs/operations.md lists all settings.
 

@@ -117,15 +117,15 @@ impl Claim {
             }
         }
         let reason = format!(
-            "cannot register this process as {}: {} keeps changing; stop other processes that use the same \
-             node number",
+            "cannot register this process as {}: the etcd key {} keeps changing; stop other processes that use the \
+             same node number",
             self.node, self.key
         );
         Err(MetadataError::Unavailable(reason))
     }
 
-    /// Returns the error message for [`Taken::Alive`]. The message must not report a copied directory yet, because a
-    /// reboot also changes the directory's `Place`.
+    /// Returns the error message for [`Taken::Alive`]. The message must not claim that the data directory was copied,
+    /// because a reboot also changes the directory's `Place`.
     pub(crate) fn leased(&self) -> String {
         format!(
             "the previous process of {} still has a lease; waiting for it to expire",

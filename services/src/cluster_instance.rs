@@ -53,7 +53,8 @@ pub struct OwnCluster {
     data_dir: PathBuf,
     /// Duration of a node's lease. A dead process may still hold one for this long.
     lease: Duration,
-    /// When this process began to wait for another process's lease to expire. That process has the same directory id.
+    /// When this process began to wait for a lease to expire. The lease belongs to another process that has the same
+    /// directory id as this one.
     waiting_since: OnceLock<Instant>,
     checked: OnceCell<Compare>,
     refused: watch::Sender<Option<String>>,
@@ -114,8 +115,9 @@ impl OwnCluster {
         let joined = self.kept_or(INSTANCE_FILE, || instance.clone())?;
         if joined != instance {
             return Err(self.refuse(format!(
-                "{} belongs to another cluster named '{}': its instance id is {joined}, the id in etcd is {instance}; nothing was \
-                 changed; check `etcd.endpoints`, restore etcd's data, or start this node with an empty data directory",
+                "{} belongs to another cluster named '{}': the data directory has instance id {joined}, but etcd has \
+                 {instance}; nothing was changed; check `etcd.endpoints`, restore etcd's data, or start this node \
+                 with an empty data directory",
                 self.data_dir.display(),
                 self.cluster
             )));
@@ -182,8 +184,8 @@ impl OwnCluster {
             None if is_new => Err(MetadataError::Unavailable(format!("cannot find {key} in etcd yet"))),
             None => Err(self.refuse(format!(
                 "etcd has no cluster named '{}', but {} belongs to that cluster; nothing was changed; check \
-                 `etcd.endpoints`. If etcd lost its data, run `fulcrum metadata repair` while other nodes are \
-                 running, or restore a snapshot, then start this node again",
+                 `etcd.endpoints`. If etcd lost its data, either restore an etcd snapshot or run `fulcrum metadata \
+                 repair` while other nodes are running. Then start this node again",
                 self.cluster,
                 self.data_dir.display()
             ))),
@@ -352,8 +354,8 @@ mod tests {
         let later = register(&node(&metadata, first.path())).await.unwrap();
         one.keep_alive(lease).await.unwrap();
 
-        // The lease has expired, so another disk can replace the first one. The first process is then fenced, even if
-        // it is still running.
+        // Revoke the lease to simulate its expiry. A second data directory can now claim the node number. Its claim
+        // fences the first process, even if that process is still running.
         metadata.revoke_lease(later).await.unwrap();
         let other = node(&metadata, second.path());
         register(&other).await.unwrap();

@@ -1,5 +1,5 @@
-//! The stand-alone processes `fulcrum-shard-node`, `fulcrum-router` and `fulcrum-coordinator`. They run the libraries
-//! of the same name with etcd as metadata store.
+//! The stand-alone processes `fulcrum-shard-node`, `fulcrum-router` and `fulcrum-coordinator`. Each process runs the
+//! library crate of the same name and uses etcd as its metadata store.
 //!
 //! A process reads its arguments and settings ([`arguments`], [`settings`]), sets up telemetry, starts its service and
 //! waits for a signal ([`process`]). [`shard_node`], [`router`] and [`coordinator`] contain what is specific to each

@@ -1,4 +1,4 @@
-//! The settings of each process. The service, etcd, telemetry and other parts each have a section.
+//! The settings of each process. They have one section per component, such as the service itself, etcd or telemetry.
 
 use crate::arguments::{CoordinatorArguments, RouterArguments, ShardNodeArguments};
 use fulcrum_common::ClusterId;
@@ -163,7 +163,7 @@ fn cluster(name: &str) -> Result<ClusterId, ConfigError> {
 }
 
 impl RouterSettings {
-    /// Returns the router's settings, with the shared sections `tls`, `auth` and `audit`.
+    /// Returns the `router` section, with the shared sections `tls`, `auth` and `audit` copied into it.
     #[must_use]
     pub fn router(&self) -> RouterConfig {
         RouterConfig {
@@ -184,7 +184,7 @@ impl RouterSettings {
 }
 
 impl CoordinatorSettings {
-    /// Returns the coordinator's settings, with the shared sections `tls`, `auth` and `audit`.
+    /// Returns the `coordinator` section, with the shared sections `tls`, `auth` and `audit` copied into it.
     #[must_use]
     pub fn coordinator(&self) -> CoordinatorConfig {
         CoordinatorConfig {
@@ -213,7 +213,7 @@ impl CoordinatorSettings {
 }
 
 impl ShardNodeSettings {
-    /// Returns the node's settings, with the shared sections `tls` and `auth`.
+    /// Returns the `shard_node` section, with the shared sections `tls` and `auth` copied into it.
     #[must_use]
     pub fn shard_node(&self) -> ShardNodeConfig {
         ShardNodeConfig {

@@ -1,5 +1,5 @@
 //! Waits for etcd when a router or coordinator starts, because neither can serve without the cluster map. During the
-//! wait, the process does not listen for clients. Health probes report it as alive but not ready, with the reason.
+//! wait, the process does not listen for clients. It tells health probes that it is alive but not ready, and why.
 
 use crate::process::ExitReason;
 use fulcrum_common::metadata::GuardedMetadata;

@@ -1,8 +1,9 @@
-//! Verification of whole shard-nodes: deterministic simulation ([`sim`]), invariants that are checked while it runs
-//! ([`invariants`]), planted bugs that it must find ([`planted`]), and what each replication mode promises
-//! ([`conformance`]).
+//! Verification of whole shard-nodes. The crate has a deterministic simulation ([`sim`]) and invariants that are
+//! checked while the simulation runs ([`invariants`]). It also has planted bugs that the simulation must find
+//! ([`planted`]), and tests of each replication mode's guarantees ([`conformance`]).
 //!
-//! `cargo xtask sim` runs seeds. `cargo xtask mutants` runs the planted bugs. `cargo xtask conformance` compares the modes.
+//! `cargo xtask sim` runs seeds. `cargo xtask mutants` runs the planted bugs. `cargo xtask conformance` compares the
+//! modes.
 
 pub mod conformance;
 pub mod invariants;

@@ -32,9 +32,9 @@ fn crash_point_scripts_print_their_expected_output() {
     assert!(missing.is_empty(), "crash points without a script: {missing:?}");
 }
 
-/// Planted bugs that the crash point scripts cannot detect, because a single commit with a crash does not trigger them.
-/// They affect backups, reads, versions, old transactions, coalesced writes, conditions, several coordinators or reused
-/// ids. The simulation and the core's golden scripts find these bugs.
+/// Planted bugs that the crash point scripts cannot detect, because a single commit with a crash does not trigger these
+/// bugs. The bugs affect backups, reads, versions, old transactions, coalesced writes, conditions, several coordinators
+/// or reused ids. The simulation and the core's golden scripts find them.
 #[cfg(feature = "planted-bugs")]
 const NOT_OF_CRASHES: [&str; 14] = [
     "node CoalescedPastLocks",

@@ -40,11 +40,11 @@ fn transaction_seeds_that_found_bugs_pass() {
     assert!(kept_seeds_pass(choice) > 0);
 }
 
-/// Regression test: a learner decided on a forced start based on an old configuration, but executed it after the
-/// configuration had changed.
+/// Regression test. A learner decided on a forced start while it had an old configuration, and executed the forced
+/// start after the configuration had changed.
 ///
-/// This seed is not in `seeds.txt`, because its groups lose four disks and complete too few operations for that list's
-/// check. The test counts loss certificates to confirm that the run still has many failovers.
+/// This seed is not in `seeds.txt`, because the seeds there must complete more than 100 operations. This run loses four
+/// disks and completes too few. The test counts loss certificates to confirm that the run still has many failovers.
 #[test]
 fn seed_with_a_forced_start_on_an_old_configuration_passes() {
     let report = run(43808, PlanOptions::default(), PlantedBug::default(), false);

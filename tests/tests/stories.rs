@@ -74,7 +74,8 @@ fn await_failover(world: &mut World, old: NodeId) {
     assert_eq!(world.failure, None);
 }
 
-/// Ends all faults and runs all checkers. Returns the number of acknowledged writes that were lost and certified.
+/// Ends all faults and runs all checkers. Returns the number of acknowledged writes that were lost. Loss certificates
+/// list all of these writes.
 fn end_and_check(mut world: World) -> u64 {
     let lost = finish(&mut world);
     assert_eq!(world.failure, None);
@@ -111,7 +112,8 @@ fn a_loss_certificate_lists_every_entry_lost_in_an_async_failover() {
     let mut world = world(Mode::Async, |plan| plan.load.reads = 10);
     let old = primary(&world);
     partition_node(&mut world, old);
-    // Run for half a lease. The partitioned primary keeps acknowledging writes that its backups never receive.
+    // Run for half of the lease duration. During this time, the partitioned primary keeps acknowledging writes that its
+    // backups never receive.
     world.run_until(world.now + world.plan.options.lease.as_nanos() as Time / 2);
     world.power_off(old, 60 * SEC);
     await_failover(&mut world, old);

@@ -210,7 +210,7 @@ impl LocalCluster {
         let Some(running) = self.more_routers.remove(&router) else {
             return false;
         };
-        // The router's thread has ended or panicked. In both cases, the router no longer runs.
+        // Ignore the result. `crash` waits until the router's thread has ended, even if it ends with a panic.
         let _ = tokio::task::spawn_blocking(move || running.crash()).await;
         true
     }

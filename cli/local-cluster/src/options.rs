@@ -16,7 +16,7 @@ pub enum MetricsPorts {
     None,
     /// Any free ports of the loopback address.
     Any,
-    /// This address for the router. Node n uses the n-th port after it.
+    /// The router serves its metrics at this address. Node n uses this port plus n.
     From(SocketAddr),
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn loopback() -> SocketAddr {
 }
 
 impl MetricsPorts {
-    /// Returns the metrics address of the router (0) or of a node (its number).
+    /// Returns the metrics address of the node with this `number`, or of the router if `number` is 0.
     pub(crate) fn address(self, number: u64) -> Result<Option<SocketAddr>, StartError> {
         match self {
             MetricsPorts::None => Ok(None),

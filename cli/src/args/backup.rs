@@ -6,8 +6,8 @@ use std::path::PathBuf;
 /// End of `fulcrum backup create --help`.
 const CREATE_HELP: &str = "\
 The command writes to DIRECTORY.partial and renames it when the backup is complete. If Ctrl-C, SIGTERM
-or a full disk stops it, it removes the directory and releases the snapshots in the cluster. After
-SIGKILL, DIRECTORY.partial remains. It is not a backup: remove it by hand.
+or a full disk stops the command, it removes DIRECTORY.partial and releases the snapshots in the
+cluster. After SIGKILL, DIRECTORY.partial remains. It is not a backup: remove it by hand.
 
 Example:
   fulcrum backup create ./backup";

@@ -15,9 +15,9 @@ pub enum KeyspaceCommand {
     Create(KeyspaceCreateArgs),
     /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves
     ///
-    /// If min_in_sync or the default level is at its default, it changes to the default for the new mode and
-    /// replication factor. A change from sync or async waits until all replicas are in sync. To cancel the change, run
-    /// the command with the old values.
+    /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
+    /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
+    /// command with the old values.
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),

@@ -43,7 +43,7 @@ pub struct DevArgs {
     /// Directory that keeps the data [default: a temporary directory, deleted when the process ends]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address of the router's metrics endpoint. The nodes use the ports that follow
+    /// Address of the router's metrics endpoint. Node N uses this port plus N
     #[arg(long, value_name = "ADDR")]
     pub metrics_listen: Option<SocketAddr>,
     /// Allow addresses that other machines can reach, without encryption

@@ -77,7 +77,8 @@ pub fn manifest(folder: &Path) -> Result<Manifest, Problem> {
     Ok(manifest)
 }
 
-/// Describes a missing backup directory. Names the `.partial` directory of an unfinished backup, if there is one.
+/// Returns the problem to report when the backup directory does not exist. The message names the `.partial` directory
+/// of an unfinished backup, if there is one.
 fn nothing_there(folder: &Path) -> Problem {
     let reason = "no such directory";
     match unfinished(folder).filter(|partial| partial.exists()) {
@@ -179,7 +180,7 @@ fn check_group(folder: &Path, group: &GroupEntry, seen: &mut impl FnMut(u64)) ->
     }
     if problems.is_empty() && bytes != group.bytes {
         let reason = format!(
-            "group {} has {bytes} bytes of keys and values, not {}",
+            "group {} has {bytes} bytes of keys and values, but the manifest says {}",
             group.id, group.bytes
         );
         problems.push(problem(MANIFEST, reason, ANOTHER_COPY));

@@ -45,9 +45,9 @@ pub enum Damage {
     #[error("the file contains data after its end block")]
     Long,
     /// The file does not start with [`MAGIC`].
-    #[error("the file does not have a backup data file header")]
+    #[error("the file does not start with the header of a backup data file")]
     Head,
-    /// The file belongs to another group or has another number.
+    /// The file header names a different group or file number than the file name does.
     #[error("this is file {number} of group {group}, stored under another file's name")]
     Misplaced {
         /// Group id in the file header.

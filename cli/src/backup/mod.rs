@@ -1,8 +1,8 @@
 //! Backups on disk: format, writing, reading and checking.
 //!
-//! **Guarantee.** A directory without `.partial` in its name is a complete backup and is synced to disk. [`check()`]
-//! detects every later change and names the affected file. This covers changed bits and missing, additional, truncated
-//! and swapped files.
+//! **Guarantee.** A backup directory without `.partial` in its name is complete and synced to disk. [`check()`] detects
+//! every later change and names the affected file. It detects changed bits, and files that are missing, unlisted,
+//! truncated or swapped.
 //!
 //! **Format.** `MANIFEST.json` ([`manifest`]) describes the cut and lists every data file with its size, number of keys
 //! and checksum. `MANIFEST.sum` contains the checksum of the manifest. A data file ([`mod@file`]) belongs to one shard

@@ -1,4 +1,5 @@
-//! Tests that a backup reads back as written, and that every later change is detected and names the affected file.
+//! Tests that a backup reads back as written, and that the check detects every later change and names the affected
+//! file.
 
 use super::check::{self, Problem};
 use super::file::Damage;
@@ -110,8 +111,8 @@ fn problems(folder: &Path) -> Vec<Problem> {
     check(folder, |_| {}).expect_err("the check fails")
 }
 
-/// Returns whether the first problem names this file. Damage to `MANIFEST.sum` is reported as a problem with the
-/// manifest.
+/// Returns whether the first problem names the file `name` and has a remedy. Damage to `MANIFEST.sum` is reported as a
+/// problem with the manifest.
 fn names_it(problems: &[Problem], name: &str) -> bool {
     let name = if name == MANIFEST_SUM { MANIFEST } else { name };
     problems[0].file == name && !problems[0].remedy.is_empty()
@@ -210,7 +211,7 @@ fn a_failed_backup_is_removed_unless_only_the_renaming_failed() {
     let partial = target.folder().to_owned();
     fs::create_dir_all(folder.join("existing")).unwrap();
     let reported = target.finish(&manifest(Vec::new())).unwrap_err().to_string();
-    assert!(reported.contains("backup.partial to use it"), "{reported}");
+    assert!(reported.contains("backup.partial is complete"), "{reported}");
     fs::rename(partial, parent.path().join("named")).unwrap();
     assert!(check(&parent.path().join("named"), |_| {}).is_ok());
 }

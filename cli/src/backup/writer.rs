@@ -28,7 +28,7 @@ pub fn is_unfinished(folder: &Path) -> bool {
     folder.extension().is_some_and(|end| end == UNFINISHED)
 }
 
-/// Returns the path of the temporary directory for a backup with this name.
+/// Returns the path of the temporary directory in which the backup `whole` is written before it gets its final name.
 #[must_use]
 pub fn unfinished(whole: &Path) -> Option<PathBuf> {
     whole.file_name().map(|name| partial_of(whole, name))
@@ -107,7 +107,10 @@ impl BackupWriter {
         }
         fs::rename(&self.partial, &self.whole).map_err(|error| {
             let all = self.partial.display();
-            let reason = format!("{error}; the backup is complete, but not renamed: rename {all} to use it");
+            let reason = format!(
+                "{error}; the backup in {all} is complete, but its directory could not be renamed; \
+                 before you use it, rename the directory so that its name does not end in .{UNFINISHED}"
+            );
             io::Error::new(error.kind(), reason)
         })?;
         let parent = self.whole.parent().filter(|parent| !parent.as_os_str().is_empty());

@@ -33,9 +33,9 @@ pub async fn run(context: &Context, keyspace: Option<&str>) -> CommandResult {
         print(&format!("\n{}\n", between(pauses)))?;
     }
     note(
-        "not included: network round trips, fsyncs and compare-and-swaps. The metric \
-         fulcrum_shard_node_failover_phase_seconds measures actual failovers. A stalled disk is detected after \
-         the node's times.sync_overdue",
+        "these times exclude network round trips, fsyncs and compare-and-swaps. The metric \
+         fulcrum_shard_node_failover_phase_seconds measures actual failovers. A node detects a stalled disk when \
+         an fsync takes longer than times.sync_overdue",
     );
     Ok(Exit::Ok)
 }
@@ -60,9 +60,9 @@ fn between(pauses: Option<FailoverPauses>) -> String {
             "a sync or async group can fail over again immediately (times.failover_pause is 0)".to_owned()
         }
         Some(pauses) => format!(
-            "a sync or async group waits at least {} between failovers; this pause doubles with each failover \
-             in quick succession, up to {}.\nThere is no pause if the primary's node has no lease \
-             (times.failover_pause, times.failover_pause_max)",
+            "a sync or async group waits at least {} between failovers (times.failover_pause); this pause doubles \
+             with each failover in quick succession, up to {} (times.failover_pause_max).\n\
+             There is no pause if the primary's node has no lease",
             span(pauses.first),
             span(pauses.longest)
         ),

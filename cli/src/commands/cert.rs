@@ -176,8 +176,8 @@ fn usage(files: &CertificatePaths, made: &CertificateTexts, days: u64) -> String
     let dir = files.ca.0.parent().unwrap_or(Path::new(".")).display();
     let [ca, cert, key] = [&files.ca.0, &files.service.0, &files.service.1].map(|file| shown(file));
     format!(
-        "created in {dir}, valid for {days} days: an authority (ca), a certificate for all processes (service: {}), \
-         one for clients (client)\n  \
+        "created 3 certificates in {dir}, valid for {days} days: 'ca' for the authority, 'client' for clients, \
+         'service' for all processes (names: {})\n  \
          processes: --tls-ca {ca} --tls-cert {cert} --tls-key {key}\n  clients:   {}\n",
         made.names.join(", "),
         exports(files.ca.0.parent().unwrap_or(Path::new("."))),

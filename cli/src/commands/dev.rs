@@ -120,7 +120,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, args: &DevArgs) -> String 
     if let Some(metrics) = cluster.router_metrics_address() {
         line(
             "metrics",
-            format!("http://{metrics}/metrics (nodes use the ports that follow)"),
+            format!("http://{metrics}/metrics (for node N, add N to the port)"),
         );
     }
     let mut flag = match router.to_string().as_str() {

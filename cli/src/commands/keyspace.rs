@@ -129,7 +129,8 @@ async fn wait_for_options(admin: &Admin, name: &str, target: &KeyspaceOptions) -
         match admin.show_keyspace(name).await {
             Ok(keyspace) if keyspace.becoming.is_none() && keyspace.options == *target => return Ok(keyspace),
             Err(dropped @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(dropped),
-            // Keep polling even if the options differ, because this router can have a stale cluster map.
+            // Keep polling even if the reported options differ from `target`, because the router that answered can have
+            // a stale cluster map.
             Ok(_) | Err(_) => {}
         }
     }

@@ -15,7 +15,8 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Consistency level for reading a key before replaying its lost writes. The staleness bound ensures that the read sees
-/// a state from after the failover. The replayed write is conditional, so it detects any write that the read missed.
+/// a state from after the failover. If the read misses a newer write, the replayed write fails its condition and
+/// overwrites nothing.
 const FRESH: Level = Level::Bounded(Duration::from_millis(100));
 /// Maximum number of keys processed concurrently.
 const AT_ONCE: usize = 32;
@@ -104,7 +105,7 @@ async fn of_group(
     if !report.unreachable.is_empty() {
         let nodes: Vec<String> = report.unreachable.iter().map(ToString::to_string).collect();
         note(&format!(
-            "these nodes did not respond, so lost writes that only they have are not restored: {}",
+            "cannot restore lost writes that are stored only on these nodes, which did not respond: {}",
             nodes.join(" ")
         ));
     }
@@ -162,8 +163,9 @@ impl ReplayJob<'_> {
         (self.settle(&lost).await, undetermined)
     }
 
-    /// Removes from `lost` each write that another attempt with the same idempotency key applied in the surviving
-    /// history. Keeps the writes whose outcome records have expired, and returns their number.
+    /// Removes from `lost` each write that was not really lost, because another attempt with the same idempotency key
+    /// survived the failover. A write whose outcome record has expired cannot be checked and stays in `lost`. Returns
+    /// the number of these unchecked writes.
     async fn leave_out_retries(&self, lost: &mut LostKey) -> Result<u64, Error> {
         let mut undetermined = 0;
         let mut own: Vec<LostWrite> = Vec::with_capacity(lost.writes.len());
@@ -270,13 +272,14 @@ fn show(context: &Context, args: &ReplayArgs, tally: &ReplayCounts) -> Result<()
     left(&tally.written_since, "written or deleted since the failover");
     left(
         &tally.absent,
-        "without a value, possibly deleted since the failover (restore them with --absent)",
+        "absent and possibly deleted since the failover (restore them with --absent)",
     );
     print(&text)?;
     if tally.undetermined > 0 {
         note(&format!(
-            "{} lost writes may be retries of writes that survived: their outcomes are no longer stored",
-            count(tally.undetermined)
+            "{} may have survived the failover through another attempt; this cannot be checked, because the stored \
+             outcomes have expired",
+            number_of(tally.undetermined, "lost write")
         ));
     }
     Ok(())

@@ -34,8 +34,8 @@ pub(super) struct Incident {
     pub(super) restarted_at: Option<u64>,
 }
 
-/// Selects the node to crash. Prefers a node that leads groups of all keyspaces and leads about the average number of
-/// groups.
+/// Selects the node to crash. Prefers a node with primaries in all keyspaces. Among such nodes, prefers one whose
+/// number of primaries is closest to the average per node.
 pub(super) fn choose_victim(status: &ClusterStatus) -> Option<(NodeId, BTreeMap<GroupId, String>)> {
     let mut led: BTreeMap<NodeId, BTreeMap<GroupId, String>> = BTreeMap::new();
     for group in &status.groups {
@@ -134,7 +134,7 @@ impl CrashController<'_> {
         self.cluster.heal_network();
         let outage = format!("{} the metadata store stops", self.story.paint.red("outage:"));
         let crash = format!(
-            "{} {victim}, a primary, is partitioned and killed {} later",
+            "{} primary {victim} is partitioned, then killed {} later",
             self.story.paint.red("crash:"),
             span(LAST_WORDS)
         );
@@ -184,7 +184,7 @@ pub(super) fn nanos(time: Duration) -> u64 {
 pub(super) struct RecoveredCluster {
     pub(super) status: ClusterStatus,
     pub(super) report: FailoverReport,
-    /// The unmet recovery condition, if the cluster did not recover in time.
+    /// The recovery condition that was still unmet at the timeout. `None` if the cluster recovered in time.
     pub(super) missing: Option<String>,
     pub(super) took: Duration,
 }

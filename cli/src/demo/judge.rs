@@ -1,9 +1,9 @@
 //! Checks the responses that clients received against the guarantees of the store.
 //!
 //! The checkers rely on what clients observed, not on the store's own state. From the store, they need only the loss
-//! certificates, which show which log entries survived a failover. Without a certificate, the checkers estimate that an
-//! epoch starts at the lowest index that a client saw in that epoch. A final read of every key finds the losses that
-//! this estimate misses.
+//! certificates, which show which log entries survived a failover. If an epoch has no certificate, the checkers assume
+//! that it starts at the lowest index that a client saw in it. A final read of every key finds the losses that this
+//! assumption hides.
 
 use super::incident::RecoveredCluster;
 use super::load::seen;

@@ -1,8 +1,8 @@
 //! The clients that generate the load. Each sends one request at a time and logs the response.
 //!
-//! Every client uses a session. If an `async` failover loses a session's history, the client gets a typed error and
-//! starts a new session. The log then continues under a new client id, so that the checkers treat it as another
-//! session.
+//! Every client uses a session. If an `async` failover loses writes that the session has seen, the client gets
+//! `HistoryLost` and starts a new session. The client then logs its operations under a new client id, so that the
+//! checkers treat them as a separate session.
 
 use super::plan::{DEADLINE, Series, keyspace_of};
 use crate::workload::{KeyChooser, KeyDistribution, Mix, Rng, WorkloadOperation};
@@ -99,7 +99,7 @@ pub(super) struct Sample {
 /// The logs and measurements of one client.
 pub(super) struct ClientReport {
     pub(super) series: usize,
-    /// One log for each session of the client.
+    /// One operation log for each session of the client.
     pub(super) logs: Vec<(ClientId, ClientLog)>,
     pub(super) samples: Vec<Sample>,
 }

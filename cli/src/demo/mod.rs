@@ -194,7 +194,7 @@ async fn perform(args: &DemoArgs, story: Story, cluster: &mut LocalCluster) -> R
     Ok(outcome)
 }
 
-/// Creates the keyspaces and imports the data. Returns the logs of the import for the checkers.
+/// Creates the keyspaces and imports the data. Returns the logs of the import's writes, which the checkers need.
 async fn prepare(
     story: Story,
     cluster: &LocalCluster,
@@ -202,14 +202,14 @@ async fn prepare(
     records: &[KeyValueRecord],
 ) -> Result<BTreeMap<Mode, Vec<ClientLog>>, CliError> {
     let about = format!(
-        "keyspaces with 3 replicas of all data: {}",
+        "one keyspace per mode ({}), 3 replicas each",
         MODES.map(Mode::name).join(", ")
     );
     story.step(2, "Create", &about)?;
     let began = now();
     setup::create_keyspaces(client).await?;
     let text = format!(
-        "{} have 8 shard groups each; all serve after {}",
+        "{} have 8 shard groups each; all ready after {}",
         MODES.map(keyspace_of).join(", "),
         span(since(began))
     );

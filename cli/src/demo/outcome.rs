@@ -77,7 +77,8 @@ impl DemoResults {
         self.incident.led.values().filter(|name| *name == keyspace).count()
     }
 
-    /// Returns the times from the crash to the first acknowledged write of each group, in ascending order.
+    /// Returns the recovery times of the groups in `keyspace` that lost their primary, in ascending order. Each time
+    /// runs from the crash to the group's first acknowledged write.
     pub(super) fn recoveries(&self, keyspace: &str) -> Vec<Duration> {
         let of_keyspace = |group: &GroupId| self.incident.led.get(group).is_some_and(|name| name == keyspace);
         let times = self.recovered.iter().filter(|(group, _)| of_keyspace(group));

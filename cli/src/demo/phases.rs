@@ -58,7 +58,8 @@ impl FailoverPhases {
         }
     }
 
-    /// Returns the mean duration of a phase in the failovers since `before`, and the number of these failovers.
+    /// Returns the mean duration of `phase` over the failovers that happened after the earlier scrape `before`. Also
+    /// returns the number of these failovers.
     pub(super) fn mean_since(&self, before: &FailoverPhases, keyspace: &str, phase: &str) -> Option<(Duration, u64)> {
         let (mut sum, mut number) = (0.0, 0.0);
         for (key, (now_sum, now_number)) in self.0.iter().filter(|((_, k, p), _)| k == keyspace && p == phase) {

@@ -29,7 +29,7 @@ impl DemoResults {
         if verbose {
             parts.extend([self.phases(paint), self.checks(paint)]);
         }
-        let more = "More: -v adds every check and the failover phases, -o json prints all values.";
+        let more = "Use -v to add every check and the failover phases, or -o json for all values.";
         parts.push(note(paint, more));
         let parts: Vec<&str> = parts.iter().map(|part| part.trim_end()).collect();
         parts.join("\n\n")
@@ -100,8 +100,8 @@ impl DemoResults {
         let notes = [
             "p50, p99: median and 99th percentile of the latency during the whole load".to_owned(),
             format!(
-                "available: share of the clients' time in the {} s after the crash without operations that failed or \
-                 took over {}",
+                "available: share of the clients' time in the {} s after the crash; failed operations and those \
+                 slower than {} count as downtime",
                 AFTERMATH.as_secs(),
                 span(SLOW)
             ),

@@ -17,7 +17,8 @@ impl Window {
         Duration::from_nanos(self.to.saturating_sub(self.from))
     }
 
-    /// Returns the window of `AFTERMATH` after a crash, cut off at `until`, the end of the load.
+    /// Returns the window that starts at the crash and lasts for `AFTERMATH`. The window ends earlier if the load ends
+    /// first, at `until`.
     pub(super) fn after(crashed_at: u64, until: u64) -> Self {
         let end = crashed_at.saturating_add(super::incident::nanos(AFTERMATH));
         Window {
@@ -97,8 +98,8 @@ impl Latencies {
 /// Share of the clients' time within the window that was not spent in operations that failed or took longer than
 /// [`SLOW`].
 ///
-/// The share of successful operations would overstate availability. A blocked client sends no other requests, so many
-/// fast responses would hide a few long failures.
+/// Availability is measured by time, because the share of successful operations would overstate it. A blocked client
+/// sends no other requests, so many fast responses would hide a few long failures.
 fn availability(clients: &[&[Sample]], window: Window) -> f64 {
     let total = window.length().as_nanos() as f64 * clients.len() as f64;
     if total == 0.0 {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use thiserror::Error;
 
-/// Maximum length of a line. JSON can need six characters for one byte.
+/// Maximum length of a line in bytes. It allows six characters for each byte of the key and value, because a JSON
+/// escape sequence can be that long.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Byte order mark that some programs write before UTF-8 text. It is not part of the first key.
@@ -49,7 +50,8 @@ impl<R: Read> Read for CountingReader<R> {
 }
 
 impl RecordReader {
-    /// Opens the input. Detects gzip compression from the first bytes, and also the format unless `format` is given.
+    /// Opens the input. Detects gzip compression from the first bytes. If `format` is `None`, detects the format from
+    /// the first bytes too.
     pub fn open(input: impl Read + Send + 'static, format: Option<Format>) -> Result<Self, ReadError> {
         let wrong = |source| ReadError { line: 0, source };
         let consumed = Arc::new(AtomicU64::new(0));

@@ -15,7 +15,7 @@ pub(super) fn parse(line: &[u8]) -> Result<KeyValueRecord, String> {
     let expires_at_ms = fields.next().map_or(Some(0), expiry);
     let (Some(expires_at_ms), None) = (expires_at_ms, fields.next()) else {
         return Err(format!(
-            "more than one tab: write tabs in keys and values as \\t; only {EXPIRY}N may follow the value"
+            "more than one tab: a tab inside a key or value must be escaped as \\t; a third field must be {EXPIRY}N"
         ));
     };
     KeyValueRecord::checked(unescape(key)?, unescape(value)?, expires_at_ms)

@@ -44,7 +44,7 @@ impl Paint {
         }
     }
 
-    /// Returns the same settings for a terminal with this many columns.
+    /// Returns a copy of these settings with the terminal width set to `columns`.
     #[must_use]
     pub const fn fitting(self, columns: usize) -> Self {
         Paint {

@@ -71,7 +71,7 @@ pub fn shorten(text: &str, columns: usize) -> String {
     short
 }
 
-/// Breaks lines between words so that none is wider than this many columns. Continuation lines are indented by `indent`
+/// Breaks lines between words so that no line is wider than `columns`. Continuation lines are indented by `indent`
 /// spaces. A word that is too long for a line is kept whole, so that it can be copied.
 #[must_use]
 pub fn wrap(text: &str, columns: usize, indent: usize) -> String {

@@ -136,7 +136,7 @@ fn command(words: LineWords, encodings: ScriptEncodings) -> Result<Option<Script
     Ok(Some(ScriptCommand { keyspace, key, verb }))
 }
 
-const CONDITIONS: &str = "exists, absent, = VALUE or version = N";
+const CONDITIONS: &str = "`exists`, `absent`, `= VALUE` or `version = N`";
 
 fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condition, SyntaxError> {
     let word = words.need(CONDITIONS)?;
@@ -158,7 +158,7 @@ fn condition(words: &mut LineWords, encodings: ScriptEncodings) -> Result<Condit
         }
         other => {
             let reason = format!(
-                "unknown condition '{}': use {CONDITIONS}, separated by spaces",
+                "unknown condition '{}': use {CONDITIONS}; put a space before and after `=`",
                 shown(other)
             );
             Err(SyntaxError::at(word.column, reason))
@@ -225,7 +225,10 @@ impl LineWords {
         match self.words.next() {
             None => Ok(()),
             Some(word) => {
-                let reason = format!("unexpected '{}': quote words that contain spaces", shown(&word.text));
+                let reason = format!(
+                    "unexpected '{}': quote any text that contains spaces",
+                    shown(&word.text)
+                );
                 Err(SyntaxError::at(word.column, reason))
             }
         }
@@ -303,9 +306,9 @@ mod tests {
             ("get k a b", 1, 9, "unexpected 'b'"),
             ("put k a", 1, 8, "expected the value"),
             ("put k a two words", 1, 13, "unexpected 'words'"),
-            ("if k a", 1, 7, "exists, absent"),
+            ("if k a", 1, 7, "`exists`, `absent`"),
             ("if k a =", 1, 9, "expected the value"),
-            ("if k a =1", 1, 8, "separated by spaces"),
+            ("if k a =1", 1, 8, "put a space before and after `=`"),
             ("if k a version 7", 1, 16, "expected ="),
             ("if k a version = seven", 1, 18, "invalid version 'seven'"),
             ("if k a version = -1", 1, 18, "invalid version"),

@@ -131,7 +131,8 @@ fn while_money_moves(dev: &DevProcess, work: impl FnOnce(&Receiver<()>)) {
     tellers.join().unwrap();
 }
 
-/// Restores a backup next to the original keyspaces, with another number of groups.
+/// Restores a backup into the same cluster, under new keyspace names and with a different number of groups than the
+/// originals.
 fn restored(dev: &DevProcess, backup: &Path, number: usize) {
     let (even, odd) = (format!("even{number}"), format!("odd{number}"));
     let verified = dev.json(&["backup", "verify", &shown(backup)]);
@@ -155,7 +156,7 @@ fn restored(dev: &DevProcess, backup: &Path, number: usize) {
     assert_eq!(all, [(ACCOUNTS / 2, ACCOUNTS / 2); 2], "{reported}");
     assert_eq!(total(dev, [&even, &odd]), (ACCOUNTS as usize, ACCOUNTS as i64 * EACH));
 
-    // The restored keyspaces contain data now. A restore refuses to overwrite it without `--over-existing`.
+    // The restored keyspaces now contain data, so a second restore must fail unless it has `--over-existing`.
     let again = dev.run(&restore[..restore.len() - 2]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     assert!(text(&again.stderr).contains("has data"), "{again:?}");
@@ -203,8 +204,8 @@ fn a_changed_byte(dev: &DevProcess, backup: &Path) {
     }
 }
 
-/// The comparison after a restore sees all writes, even if the keyspace's default read level is `eventual`. An existing
-/// keyspace must have suitable settings.
+/// The read-back check after a restore must see all restored writes, even if the keyspace's default read level is
+/// `eventual`. A restore must reject an existing keyspace whose settings do not match.
 #[test]
 fn verification_sees_all_writes_and_existing_keyspaces_must_match() {
     const KEYS: usize = 3_000;

@@ -1,8 +1,9 @@
 //! Tests failing backups and restores with the real binary: interrupted commands, a full disk, and unsuitable
 //! directories.
 //!
-//! After a failure, no directory looks like a complete backup, and the cluster holds no locks or pinned snapshots. The
-//! message names the file and the next step. The next backup succeeds immediately.
+//! After a failure, no directory may look like a complete backup, and the cluster must hold no locks or pinned
+//! snapshots. The error message must name the affected file and say what to do. The next backup must succeed
+//! immediately.
 
 use crate::support::{DevProcess, FULCRUM, begin, text};
 use fulcrum_client::{Client, Config, Range};
@@ -227,7 +228,7 @@ fn a_fifth_backup_is_rejected(dev: &DevProcess, folder: &Path) {
     reported(
         &dev.run(&["backup", "create", &shown(&fifth)]),
         1,
-        &["4 backups", "retry when one of them has ended"],
+        &["4 backups", "retry when one of those backups has ended"],
     );
     leaves_nothing(&fifth);
     for child in in_flight {
@@ -290,8 +291,8 @@ fn first_key(dev: &DevProcess, keyspace: &str) {
     });
 }
 
-/// Runs the shell commands `before`, then `fulcrum backup create` in the same shell. With `unshared`, the shell has its
-/// own mount namespace.
+/// Runs the shell commands in `before`, then `fulcrum backup create` in the same shell. If `unshared` is true, the
+/// shell has its own mount namespace.
 fn in_shell(dev: &DevProcess, unshared: bool, before: &str, directory: &Path) -> Output {
     let script = format!("{before}\n\"$@\"; code=$?; ls -A \"$ROOM\"; exit $code");
     let mut command = match unshared {
@@ -317,8 +318,8 @@ fn a_full_disk_is_reported_and_leaves_no_partial_backup() {
     let room = folder.path().join("room");
     fs::create_dir(&room).unwrap();
     let backup = room.join("backup");
-    // `ulimit -f` counts blocks of 512 or 1024 bytes, depending on the shell. Either limit is smaller than the data of
-    // any group. Without a handler, SIGXFSZ would kill the process at this limit.
+    // Limit the file size to 32 blocks, which is 16 or 32 KiB depending on the shell. Every group has more data than
+    // that. The command must handle SIGXFSZ, which would otherwise kill it at this limit.
     let full = in_shell(&dev, false, "ulimit -f 32", &backup);
     reported(&full, 1, &["group-", ".data", "room", "was removed"]);
     assert_eq!(text(&full.stdout), "", "the directory is not empty");

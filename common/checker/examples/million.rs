@@ -46,7 +46,8 @@ fn timed(what: &str, check: impl FnOnce() -> usize) -> usize {
     found
 }
 
-/// Returns the history with one stale read. On the busiest key, one read gets the result of a much earlier read.
+/// Returns a copy of the history with one stale read injected. On the busiest key, one read gets the result of a much
+/// earlier read.
 fn with_stale_read(history: &History) -> History {
     let mut operations = history.operations().to_vec();
     let keys = history.by_key();

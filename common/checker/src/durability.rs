@@ -2,8 +2,8 @@
 //!
 //! A keyspace must not lose acknowledged writes, unless it is `async`. A failover of an `async` keyspace may lose
 //! writes that were not replicated yet, but must report them. A write is *lost* if it was acknowledged and its entry is
-//! not in the surviving log of its group ([`SurvivingLog`]). An overwritten write does not count as lost. A write is
-//! lost even if the log has a later entry at the same index, because that entry has another epoch.
+//! not in the surviving log of its group ([`SurvivingLog`]). A write is not lost merely because a later write changed
+//! the same key. It is lost if an entry of a later epoch has replaced its entry in the log.
 //!
 //! [`check_final`] checks the data instead of the log. It needs a read of every key after all faults have ended.
 

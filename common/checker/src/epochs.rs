@@ -51,9 +51,9 @@ pub fn check(history: &History) -> Vec<Violation> {
 }
 
 /// Searches for a write that was ordered in an epoch after two different nodes had acknowledged writes of that epoch.
-/// The three writes must be sequential: each was requested after the previous acknowledgement arrived. One of the two
-/// nodes was either the primary of a later epoch or a second primary of this epoch. After that node's response, no
-/// write may be ordered in this epoch.
+/// Such a write is a violation. An epoch has only one primary, so one of the two nodes must have been the primary of a
+/// later epoch that answered a retry. The old epoch had therefore already ended. The check considers only three
+/// sequential writes: each was requested after the previous acknowledgement arrived.
 fn check_primaries(
     operations: &[Operation],
     group: GroupId,
@@ -100,7 +100,8 @@ fn answered_after_two_nodes(acks: &[Ack]) -> Option<[Ack; 3]> {
     let mut ended = by_end.into_iter().peekable();
     let mut first: Option<Ack> = None;
     let mut from_another: Option<Ack> = None;
-    // Two sequential acknowledgements from different nodes. Of all such pairs, this keeps the one that completed first.
+    // Holds two sequential acknowledgements from different nodes. If several such pairs exist, the loop keeps the pair
+    // that completed first.
     let mut pair: Option<(Ack, Ack)> = None;
     for &ack in acks {
         while let Some(earlier) = ended.next_if(|e| e.end < ack.begin) {
@@ -150,7 +151,7 @@ fn check_fencing(
         };
         if order(position) < order(known) {
             let why = format!(
-                "{group} acknowledged a write at {position}, although the request started after a write at {known} had been acknowledged"
+                "{group} acknowledged a write at {known}, then placed a new write at the earlier position {position}"
             );
             violations.push(Violation::new("fencing", vec![place, earlier], why));
         }

@@ -328,7 +328,8 @@ impl ClientLog {
         operation.receipt = receipt;
     }
 
-    /// Records the result of an outcome lookup for a write whose response was lost, with the position of the write.
+    /// Records the outcome and the log position of a write whose response was lost. The client obtained both from an
+    /// outcome lookup.
     pub fn find(&mut self, ticket: Ticket, now: u64, outcome: Outcome, at: (GroupId, LogPosition)) {
         let place = ticket.0;
         self.end(ticket, now, outcome, None);

@@ -1,5 +1,5 @@
-//! Tracks deletions. A read that saw no value has no version to compare, so checkers look for a deletion that explains
-//! it.
+//! Tracks deletions. A read that returned no value has no version to compare, so the checkers look for a deletion that
+//! explains the missing value.
 
 use crate::history::{History, Operation, Outcome};
 use bytes::Bytes;

@@ -3,8 +3,8 @@
 //! Source: Terry et al., *Session guarantees for weakly consistent replicated data* (1994). The checks apply to two
 //! operations of a client if one ended before the other started:
 //!
-//! - *read your writes*, *monotonic reads*: a read at level `session` or `linearizable` returns nothing older than what
-//!   the client wrote or read before on this key, at any level.
+//! - *read your writes*, *monotonic reads*: a read at level `session` or `linearizable` never returns an older version
+//!   of a key than the client has already written or read. The earlier read may have used any level.
 //! - *monotonic writes*, *writes follow reads*: within a group, a write has a greater log position than everything that
 //!   the client wrote or read before.
 //! - *lost history*: a write, or a read at level `session` or `linearizable`, is never answered from a log that lacks
@@ -47,8 +47,8 @@ struct Session<'a> {
     read_in: BTreeMap<GroupId, Known<LogPosition>>,
 }
 
-/// Checks all sessions. `logs` contains the surviving log of each group. For groups without one, the check only
-/// verifies that positions never go back.
+/// Checks all sessions. `logs` contains each group's log after all failovers. If a group is missing from `logs`, the
+/// check only verifies that its positions never decrease.
 #[must_use]
 pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Report {
     let mut clients: BTreeMap<ClientId, Vec<usize>> = BTreeMap::new();
@@ -175,7 +175,7 @@ impl<'a> Checker<'a> {
         }
         let log = self.logs.get(&group)?;
         if log.contains(position) && !log.contains(seen) {
-            let why = format!("answered at {position} of {group}, whose log lacks {seen}, which the session had seen");
+            let why = format!("answered at {position} of {group}, but the log lacks {seen}, which the session saw");
             return Some(Violation::new("lost history", operations, why));
         }
         None

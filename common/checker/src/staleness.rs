@@ -6,8 +6,9 @@
 //! The checker also measures the actual staleness: the time from the acknowledgement of the first missed write to the
 //! start of the read.
 //!
-//! In `async` keyspaces, only the writes that survived failovers count, so a read cannot miss a lost write. A read that
-//! returned a lost write counts as a read at the last index that the old primary's log shares with the surviving log.
+//! In `async` keyspaces, the checker ignores writes that a failover lost, so missing such a write does not make a read
+//! stale. If a read returned a lost write, the checker treats it as a read at the last index that the old primary's log
+//! shares with the surviving log.
 
 use crate::history::{History, Operation, Seen, ValueId};
 use crate::removals::Removals;
@@ -47,8 +48,8 @@ pub struct Report {
     pub violations: Vec<Violation>,
 }
 
-/// Checks all reads. `logs` contains the surviving log of each group. For groups without one, the whole history is
-/// assumed to have survived.
+/// Checks all reads. `logs` contains each group's log after all failovers. If a group is missing from `logs`, the check
+/// assumes that the group lost no writes.
 #[must_use]
 pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Report {
     let mut report = Report::default();
@@ -78,10 +79,11 @@ struct SurvivingWrite {
 
 /// The surviving acknowledged writes of one key, indexed by time and by version.
 struct KeyChecker<'a> {
-    /// The writes, sorted by acknowledgement time. The `usize` is an index into `by_end`: the write with the greatest
-    /// version acknowledged so far.
+    /// The writes, sorted by acknowledgement time. Each write is paired with an index into this vector, which points to
+    /// the write with the greatest version acknowledged up to that time.
     by_end: Vec<(SurvivingWrite, usize)>,
-    /// The versions in increasing order. Each comes with the earliest acknowledgement of this or a later version.
+    /// The versions in increasing order. Each version is paired with the earliest time at which it or a greater version
+    /// was acknowledged.
     by_version: Vec<(Index, u64)>,
     /// Maps the version and value of each lost write to the last index that the old primary's log shares with the
     /// surviving log.

@@ -124,7 +124,7 @@ pub struct TransactionLog {
 /// A transaction that failed on a condition.
 #[derive(Clone, Debug)]
 struct FailedCondition {
-    /// A copy of the transaction that contains only the reads that were still valid when the condition failed.
+    /// A copy of the transaction, reduced to the reads that were still valid when the condition failed.
     transaction: Transaction,
     key: TransactionKey,
     /// The version of the key when the condition failed. `None` if the key had no value.
@@ -221,8 +221,9 @@ pub struct TransactionHistory {
 }
 
 impl TransactionHistory {
-    /// Merges the logs of all clients. A transaction that failed on a condition also becomes a read of that key, if
-    /// some client recorded the list at the version that the condition found.
+    /// Merges the logs of all clients. For each transaction that failed on a condition, also adds a read of the
+    /// condition's key. This read is added only if some client recorded the list at the version that the condition
+    /// found.
     #[must_use]
     pub fn merge(logs: impl IntoIterator<Item = TransactionLog>) -> Self {
         let (mut transactions, mut failed, mut lengths) = (Vec::new(), Vec::new(), BTreeMap::new());

@@ -49,13 +49,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
         slowest = slowest.max(began.elapsed());
         if i % STEP == 0 || i + 1 == total / each {
             println!(
-                "{} groups: created in {created:?}, reported by the watch after {:?}",
+                "at {} groups: keyspace created in {created:?}, reported by the watch after {:?}",
                 map.groups().len(),
                 began.elapsed()
             );
         }
     }
-    println!("slowest creation, until the watch reported it: {slowest:?}");
+    println!("longest time to create a keyspace and see it in the watch: {slowest:?}");
     report(&store, &*metadata).await
 }
 
@@ -95,7 +95,7 @@ async fn report(store: &ClusterStore, metadata: &dyn Metadata) -> Result<(), Box
     for _ in 0..=map.groups().len() {
         events.next().await.ok_or("the watch ended early")?;
     }
-    println!("watch start, until all configurations arrived: {:?}", began.elapsed());
+    println!("a new watch received all configurations in {:?}", began.elapsed());
     let began = Instant::now();
     store.drop_keyspace("keyspace-0").await?;
     println!("drop_keyspace: {:?}", began.elapsed());

@@ -90,13 +90,13 @@ impl EtcdConfig {
         if self.endpoints.is_empty() {
             return Err(invalid(
                 "etcd.endpoints",
-                "no endpoint; set one such as http://127.0.0.1:2379",
+                "no endpoint; set one, for example http://127.0.0.1:2379",
             ));
         }
         for endpoint in &self.endpoints {
             let has_scheme = endpoint.starts_with(PLAIN) || endpoint.starts_with(ENCRYPTED);
             if !has_scheme || Endpoint::from_shared(endpoint.clone()).is_err() {
-                let reason = format!("'{endpoint}' is not a valid URL; use one such as http://127.0.0.1:2379");
+                let reason = format!("'{endpoint}' is not a valid URL; use the form http://127.0.0.1:2379");
                 return Err(invalid("etcd.endpoints", reason));
             }
         }

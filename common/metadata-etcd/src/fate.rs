@@ -8,15 +8,15 @@
 //! 1. **The request was never sent.** tonic reports a failed connection attempt as a [`ConnectError`] in the error's
 //!    chain of sources. A request waits for its connection before any part of it is sent. A request is sent twice only
 //!    if etcd rejected its token (`is_stale_token`), and etcd does that before it proposes anything.
-//! 2. **etcd returned a known message.** Its messages begin with `etcdserver: `. `SAID` lists the messages that every
-//!    release since 3.4 returns before it proposes a write, or instead of applying it. Some checks, for example of
-//!    leases and permissions, run only when etcd applies a proposal. These checks run before any change and have the
-//!    same result on all members.
+//! 2. **etcd returned a known message.** etcd's messages begin with `etcdserver: `. `SAID` lists the messages that
+//!    every release since 3.4 returns before it proposes a write, or instead of applying the write. Some checks, for
+//!    example of leases and permissions, run only when etcd applies a proposal. These checks run before any change and
+//!    have the same result on all members.
 //!
 //! All other errors leave the outcome unknown. This includes the following errors, although some look like rejections:
-//! - `etcdserver: mvcc: database space exceeded`: a member can detect the exhausted quota while it applies a write, and
-//!   returns this error *after* it has applied the write. If the error comes before the proposal, the write was not
-//!   applied. Both cases have the same text.
+//! - `etcdserver: mvcc: database space exceeded`: etcd returns this text in two cases that a client cannot distinguish.
+//!   If etcd detects the exhausted quota before the proposal, the write is not applied. If a member detects it while
+//!   applying the write, the member applies the write and *then* returns the error.
 //! - `etcdserver: request timed out` in all its variants, `leader changed` and `server stopped`: Raft has the proposal
 //!   and may still commit it.
 //! - `ResourceExhausted` that does not come from etcd: HTTP/2's ENHANCE_YOUR_CALM can end a request that has already
@@ -149,7 +149,8 @@ pub(crate) fn of_read(error: &Error) -> MetadataError {
     MetadataError::Unavailable(explained(error))
 }
 
-/// Converts the error of a write. The caller handles a missing lease; here it maps to `Unavailable`.
+/// Converts the error of a write. A missing lease maps to `Unavailable`, so a caller that needs `NoSuchLease` must
+/// check for that case first.
 pub(crate) fn of_write(error: &Error) -> MetadataError {
     match fate_of(error) {
         Fate::NotSent | Fate::NotNow | Fate::NoLease => MetadataError::Unavailable(explained(error)),

@@ -33,8 +33,9 @@ pub(crate) struct Members {
 /// A connection to one member, with its token if a user is configured.
 struct Connection {
     client: Client,
-    /// Number of token renewals. After etcd rejects a token, a request renews it only if no other request has done so
-    /// in the meantime. Renewals are expensive, because etcd's password check is deliberately slow.
+    /// Number of token renewals. A request whose token etcd rejected compares this counter, and skips its renewal if
+    /// another request has already renewed the token. Renewals are expensive, because etcd's password check is
+    /// deliberately slow.
     renewals: Mutex<u64>,
 }
 
@@ -125,8 +126,8 @@ impl Members {
         match tls::options(config) {
             Ok(Some(tls)) => options = options.with_tls(tls),
             Ok(None) => {}
-            // The TLS files were valid when the process started. Either they are being replaced right now, or the new
-            // ones are invalid.
+            // The TLS files were valid when the process started. This error therefore means that the files are being
+            // replaced right now, or that their replacements are invalid.
             Err(error) => return Err(Error::InvalidArgs(error.to_string())),
         }
         Ok(options)
@@ -178,8 +179,8 @@ impl Members {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        // Opening a connection sends at most a token request. After a failure here, the caller's request was never
-        // sent.
+        // Opening a connection may ask etcd for a token, but it does not send the caller's request. If opening fails,
+        // that request was therefore not sent.
         let connection = self.connection(at).await.map_err(MemberError::NotSent)?;
         let answer = connection.ask(request).await;
         let is_broken = match &answer {
@@ -259,7 +260,8 @@ impl<T> Answer<T> {
     pub(crate) fn of_write(self, leases: &[LeaseId]) -> Result<T, MetadataError> {
         match (self, leases) {
             (Answer::Got(answer), _) => Ok(answer),
-            // If the write names several leases, etcd does not say which one is missing.
+            // Report `NoSuchLease` only if the write names exactly one lease, because etcd does not say which of
+            // several leases is missing.
             (Answer::Failed(error), [lease]) if fate_of(&error) == Fate::NoLease => {
                 Err(MetadataError::NoSuchLease { lease: *lease })
             }

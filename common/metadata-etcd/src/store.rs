@@ -66,8 +66,8 @@ fn revision(header: Option<&ResponseHeader>) -> Option<Revision> {
         .map(Revision)
 }
 
-/// Converts a revision to etcd's `i64`. Larger values become `i64::MAX`, which etcd never reaches, so a comparison with
-/// them correctly fails.
+/// Converts a revision to etcd's `i64`. A revision above `i64::MAX` becomes `i64::MAX`. etcd never reaches that
+/// revision, so a comparison with it fails, as it should.
 fn as_etcd(revision: Revision) -> i64 {
     i64::try_from(revision.0).unwrap_or(i64::MAX)
 }

@@ -75,7 +75,7 @@ pub(crate) fn advice(text: &str) -> Option<&'static str> {
         ("BadSignature", WRONG_AUTHORITY),
         (
             "certificate not valid for name",
-            "etcd's certificate does not match the host name: use one of its names in etcd.endpoints, or set \
+            "etcd's certificate does not match the host name: put a name from the certificate in etcd.endpoints or \
              etcd.server_name",
         ),
         ("CertificateExpired", OURS_REFUSED),

@@ -60,8 +60,8 @@ pub(crate) fn stream(
 
 struct Follower {
     prefix: String,
-    /// The bidirectional gRPC stream. The sending half must stay open, because etcd ends the watch when the client
-    /// closes it.
+    /// The bidirectional gRPC stream. The client must keep its sending half open, because closing that half makes etcd
+    /// end the watch.
     changes: EtcdWatch,
     ready: VecDeque<WatchEvent>,
     /// The error that ends the stream. It is reported after all events in `ready`.

@@ -33,7 +33,7 @@ pub struct Rebuild {
 /// The number of replicas and primaries that a draining node still has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Draining {
-    /// Number of replicas, including data of removed replicas.
+    /// Number of replicas on the node. A removed replica counts until its data is released.
     pub replicas: usize,
     /// Number of groups with their primary on this node.
     pub primaries: usize,

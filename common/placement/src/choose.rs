@@ -17,7 +17,8 @@ pub struct Load {
     pub unfit: bool,
     /// Number of replicas on the node.
     pub replicas: usize,
-    /// Number of groups whose primary is on this node, or will be because the node is first in their replica list.
+    /// Number of groups whose primary is on this node. Includes new groups that list this node first, because the first
+    /// replica becomes the primary.
     pub firsts: usize,
 }
 

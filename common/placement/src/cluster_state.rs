@@ -71,7 +71,8 @@ impl PlacementTimeouts {
     pub fn validate(&self) -> Result<(), String> {
         if self.rebuild_after < Duration::from_secs(1) {
             return Err(
-                "rebuild_after: below 1s, every node restart would rebuild all its replicas; use 1s or more".into(),
+                "rebuild_after: below 1s, a node's replicas would be rebuilt whenever it restarts; use 1s or more"
+                    .into(),
             );
         }
         if self.rebuilds == 0 {

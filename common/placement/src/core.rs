@@ -26,9 +26,9 @@ pub enum Effect {
         /// [Store version](fulcrum_types::GroupConfiguration::store_version) of the configuration on which the decision
         /// is based.
         expected: ConfigVersion,
-        /// Nodes that keep the group's data, for the cluster map.
+        /// Nodes that keep the group's data. This list is written to the cluster map.
         placed: Vec<NodeId>,
-        /// Nodes that are replicas of the group, for its configuration.
+        /// Nodes that have a replica of the group. This list is written to the group's configuration.
         replicas: Vec<NodeId>,
         /// Reason for the change.
         reason: Reason,
@@ -70,10 +70,10 @@ impl Reason {
 /// Why placement cannot start rebuilds for under-replicated groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebuildBlocked {
-    /// At least half of the nodes that hold replicas have no lease. This indicates a larger outage, not the loss of
-    /// single nodes.
+    /// At least half of the nodes that hold replicas count as down, because they have no lease at the metadata store.
+    /// This indicates a larger outage, not the loss of individual nodes.
     TooManyGone {
-        /// Number of nodes without a lease.
+        /// Number of nodes that hold replicas and count as down.
         gone: usize,
         /// Number of nodes that hold replicas.
         of: usize,
@@ -322,8 +322,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Finds a replica that can be removed. Either the replica [is replaced](Self::is_replaced), or at least `wanted`
-    /// other members are alive, in sync and not leaving.
+    /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced), or if at least
+    /// `wanted` other replicas are in sync on live nodes that are not draining.
     fn needless(&self, group: &GroupEntry) -> Option<NodeId> {
         let c = &group.configuration;
         if c.replicas.len() <= group.wanted {
@@ -346,9 +346,10 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Whether the voter on `node` can be removed even though other voters are dead. `node` must be draining or long
-    /// dead. At least `wanted` voters must remain, and they must tolerate as many further failures as before. Waiting
-    /// until the other dead voters are replaced would only keep the number of voters even for longer.
+    /// Whether placement can remove the voter on `node` even though other voters are dead. `node` must be draining, or
+    /// must have had no lease for `rebuild_after`. At least `wanted` voters must remain, and they must tolerate as many
+    /// further failures as before the removal. Placement does not wait for the other dead voters to be replaced,
+    /// because the group would only keep an even number of voters for longer.
     fn is_replaced(&self, group: &GroupEntry, node: NodeId) -> bool {
         let c = &group.configuration;
         if !group.is_voting() || !self.leaving.contains(&node) || !c.is_in_sync(node) {
@@ -381,9 +382,9 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Adds a replica to each group that needs a replacement for one on a draining or long-dead node. Starts at most
-    /// `room` rebuilds, and serves groups with the fewest live members first. Returns the groups for which no suitable
-    /// node is left.
+    /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Starts at most
+    /// `room` rebuilds, and handles the groups with the fewest live members first. Returns the groups for which no
+    /// suitable node is left.
     fn rebuild(&mut self, mut room: usize, effects: &mut Vec<Effect>) -> Vec<GroupId> {
         let cluster_state = self.cluster_state;
         let mut receiving: BTreeSet<NodeId> = cluster_state
@@ -433,9 +434,9 @@ impl<'a> Turn<'a> {
         replicas.filter(|node| !self.leaving.contains(node) || self.is_vouched_for(group, *node))
     }
 
-    /// Whether the replica on `node` is still in sync although the node has lost its lease. The primary can then still
-    /// reach the replica, so it needs no rebuild. Always false for draining nodes, and for `raft` and `paxos`, where
-    /// dead voters stay in the in-sync set.
+    /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
+    /// the primary can still reach the replica, so the replica needs no rebuild. Always false for draining nodes. Also
+    /// false in `raft` and `paxos`, where dead voters stay in the in-sync set.
     fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
         !group.is_voting() && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }

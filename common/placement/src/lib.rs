@@ -28,10 +28,10 @@
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:
-//! - A dead voter stays in the in-sync set until its node leaves `replicas`. Being in sync therefore does not prove that a
-//!   replica is alive.
-//! - A group of 2n voters survives no more failures than a group of 2n - 1. As soon as a new replica votes, the voter
-//!   that it replaces is removed, even if other voters are dead.
+//! - A dead voter stays in the in-sync set until its node leaves `replicas`. Being in sync therefore does not prove
+//!   that a replica is alive.
+//! - A group of 2n voters survives no more failures than a group of 2n - 1. Placement therefore removes a replaced
+//!   voter as soon as its replacement becomes a voter, even if other voters are dead.
 //!
 //! The node that runs placement keeps only timers in memory, for example how long a node has had no lease. The timers
 //! restart if placement becomes active on another node, or if the cluster state could not be read. Time without a lease

@@ -1,8 +1,8 @@
 //! The audit file and the thread that writes it. The service's other threads never block on this file's I/O.
 //!
-//! A line counts as written after it is appended and synced. After a failed write, the next write begins with a
-//! newline. The writer reopens the path if the file was moved or replaced, so log rotation only needs to rename the
-//! file.
+//! A line counts as written after it is appended and synced. A failed write may leave an incomplete line, so the next
+//! write begins with a newline. The writer reopens the path if the file was moved or replaced, so log rotation only
+//! needs to rename the file.
 
 use crate::error::StartError;
 use std::fs::{File, OpenOptions};
@@ -124,7 +124,8 @@ impl Writer {
 struct Appended {
     path: PathBuf,
     file: File,
-    /// Device and inode of the open file. They reveal when the path points to a different file, as after log rotation.
+    /// Device and inode of the open file. The writer compares them with those of `path` to detect that the file was
+    /// replaced, for example by log rotation.
     identity: (u64, u64),
     /// Whether the last line may be incomplete.
     torn: bool,

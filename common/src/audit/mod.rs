@@ -161,8 +161,8 @@ impl Audit {
         {
             let reason = format!("cannot write the audit log ({reason})");
             let error = RequestError::Stopped { reason };
-            // The failed write of the `begin` entry may still complete on a slow disk. Queue an `end` entry that
-            // records that the action did not start.
+            // The write of the `begin` entry was reported as failed, but may still complete on a slow disk. Queue an
+            // `end` entry to record that the action did not start.
             self.write_later(scope.end((error.code(), error.to_string())));
             return Err(error_to_status(&error));
         }

@@ -140,8 +140,8 @@ enum Side {
     Response,
 }
 
-/// Wraps the request or response body of a call, and ends it when the caller's token becomes invalid. The request body
-/// needs this wrapper too, because a service keeps reading a stream even after its response has ended.
+/// Wraps the request or response body of a call, and ends the body when the caller's token becomes invalid. The request
+/// body needs this wrapper too, because a service keeps reading a request stream even after the response has ended.
 struct AuthorizedBody {
     /// The wrapped body. `None` once the body has ended.
     inner: Option<Body>,

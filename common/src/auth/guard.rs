@@ -167,8 +167,9 @@ impl Guard {
     /// metric and logs an error every 60 s.
     pub fn cannot_read(&self, error: &StoreError, revision: Revision, asked: Option<Instant>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // Adopt the revision of the unreadable table, so that a later repaired table counts as newer. After a restore
-        // of the store, the repaired table's revision may be below that of the last readable table.
+        // Store the revision of the unreadable table, so that the table counts as newer once it is repaired. The
+        // revision of the last readable table is not a safe reference: a restore of the metadata store can roll the
+        // revision back.
         if known.news(revision, asked) != News::None {
             known.revision = Some(revision);
         }
@@ -209,8 +210,8 @@ impl Guard {
         }
     }
 
-    /// Ends the calls and streams of expired tokens. The tokens stay in the table, so that they work again if the wall
-    /// clock was ahead and is set back.
+    /// Ends the calls and streams of expired tokens. The tokens stay in the table, so that they become valid again if a
+    /// wall clock that ran ahead is corrected.
     fn end_those_expired_by(&self, wall_ms: u64) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let expired = |token: &&mut Arc<InForce>| token.record.is_expired(wall_ms) && Arc::strong_count(token) > 1;
@@ -290,9 +291,9 @@ fn log_unreadable(known: &Known) {
         tracing::error!(
             %error,
             known = ?known.revision,
-            "cannot read the tokens in the metadata store; the last known tokens stay valid, and none can be created \
-             or revoked; restore the metadata key that stores them, or delete it to revoke all tokens (see \
-             docs/security-tokens.md)"
+            "cannot read the tokens in the metadata store; the last known tokens stay valid, but tokens cannot be \
+             created or revoked; restore the metadata key that stores them, or delete that key to revoke all tokens \
+             (see docs/security-tokens.md)"
         );
     }
 }

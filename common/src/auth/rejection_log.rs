@@ -90,7 +90,7 @@ impl fmt::Debug for RejectionLog {
 
 impl RejectionLog {
     pub(super) fn new(metrics: &Metrics, clock: Arc<dyn Clock>) -> Result<Self, MetricError> {
-        let help = "Rejected calls, by reason. denied: the token lacks a right.";
+        let help = "Rejected calls, by reason. The reason `denied` means that the token lacks a right.";
         let count = metrics.counter("fulcrum_auth_refused_total", help, &["reason"])?;
         for reason in Reason::ALL {
             count.with_label_values(&[reason.label()]);
@@ -102,7 +102,8 @@ impl RejectionLog {
         })
     }
 
-    /// Records a rejected call. `id` is the id of its token, if it has a valid one. The secret is never logged.
+    /// Records a rejected call. `id` is the id of the call's token, if that id is well-formed. The secret is never
+    /// logged.
     pub(super) fn note(&self, reason: Reason, id: Option<&str>, peer: Option<SocketAddr>, path: &str) {
         if self.counts(reason) {
             let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());

@@ -13,7 +13,7 @@ use subtle::ConstantTimeEq;
 
 /// Common prefix of all tokens, so that scanners for leaked secrets can find them.
 const PREFIX: &str = "fulcrum_";
-/// Id of the root token. No token record has it.
+/// Id of the root token. No token record in the metadata store has this id.
 pub const ROOT: &str = "root";
 /// Id of the secret that services send each other.
 pub const INTERNAL: &str = "internal";

@@ -3,8 +3,8 @@
 //! A keyspace never guarantees more than all of its groups provide. Options that weaken a guarantee therefore apply
 //! before the groups change. Options that strengthen one apply after the last group has changed.
 //!
-//! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change is
-//! complete. The cluster map holds all state, so any router can continue after a crash.
+//! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change
+//! is complete. The cluster map holds all state, so any router can continue after a crash.
 
 use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
@@ -21,8 +21,8 @@ pub struct Alteration {
 }
 
 impl KeyspaceSpec {
-    /// Returns `current` with the options of this spec applied. An omitted option that currently has its default value
-    /// gets the default for the new mode and replication factor.
+    /// Returns `current` with the options of this spec applied. If the spec omits an option and `current` has the
+    /// default value for it, the option takes the default for the new mode and replication factor.
     fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
@@ -98,8 +98,8 @@ impl Keyspace {
         let (from, to) = (self.requested_mode(), target.mode);
         if from.is_voting() && !to.is_voting() {
             let reason = format!(
-                "cannot change from {from} to {to}, even while a change to {from} is still in progress; copy the data \
-                 to a new keyspace"
+                "cannot change from {from} to {to}, and a change to {from} cannot be undone once it has begun; copy \
+                 the data to a new keyspace"
             );
             return Err(value("mode", reason));
         }
@@ -138,8 +138,9 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // Leaving `sync` starts only when all groups are ready and every replica is in sync. The reason is that a
-        // change to `async` disables transactions, and a change to `raft` or `paxos` cannot be cancelled.
+        // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. Such
+        // a change needs this caution, because `async` disables transactions, and a change to `raft` or `paxos` cannot
+        // be cancelled.
         let leaves_sync =
             from == Mode::Sync && (next.is_voting() || (next == Mode::Async && self.options.mode == from));
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));

@@ -21,8 +21,8 @@ use tonic::transport::Server;
 /// exists because each such call costs the server about 1 KiB of memory. Above the limit, h2 closes the connection with
 /// all its calls (`too_many_resets`).
 ///
-/// If a server stalls for some seconds, all calls that timed out meanwhile arrive already cancelled. With its default
-/// limit of 20, h2 would mistake them for an attack.
+/// If a server stalls for some seconds, all calls that timed out meanwhile arrive already cancelled. h2's default limit
+/// is 20, so h2 would mistake these calls for an attack.
 const CANCELLED_BEFORE_ACCEPT_MAX: usize = 20_000;
 
 /// Connection settings of a service: the section `connections`.
@@ -99,7 +99,7 @@ impl ConnectionLimits {
     /// # Errors
     /// If the metric is already registered.
     pub fn of(config: &ConnectionsConfig, metrics: &Metrics) -> Result<Self, MetricError> {
-        let help = "New connections closed because the port reached connections.max or file descriptors ran low.";
+        let help = "Connections refused because the port was at connections.max or the process was low on open files.";
         let refused = metrics.counter("fulcrum_connections_refused_total", help, &[])?;
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);

@@ -1,16 +1,16 @@
 //! Returns a typed error for calls that miss their deadline.
 //!
 //! # Guarantees
-//! A call with a `grpc-timeout` gets a response by its deadline. If the service is late, the response is
-//! `DEADLINE_EXCEEDED` for reads, and for calls that arrived after their deadline. For other calls it is `UNKNOWN`,
-//! because they may already have been forwarded.
+//! A call with a `grpc-timeout` gets a response by its deadline. A late read fails with `DEADLINE_EXCEEDED`, as does
+//! any call that arrived after its deadline. Any other late call fails with `UNKNOWN`, because the service may already
+//! have forwarded it.
 //!
 //! # Implementation
 //! Services normally enforce the deadline themselves ([`timeout::in_time`]). This layer handles responses that are
 //! still late, for example on an overloaded machine. tonic's own timeout would end such a call as `CANCELLED` without
-//! details, and no outer layer can change that status. This layer therefore sits directly inside tonic's timeout and
-//! needs no timer. When tonic's timer fires, tonic first polls this layer once more. This layer's deadline is slightly
-//! earlier than tonic's, so the layer returns its own error in that poll.
+//! details, and no outer layer can change that status. This layer therefore sits directly inside tonic's timeout. It
+//! needs no timer of its own, because tonic polls this layer once more when tonic's timer fires. This layer's deadline
+//! is slightly earlier than tonic's, so the layer returns its own error in that poll.
 //!
 //! # Limitations
 //! After the response headers, a stream has no deadline. tonic does not limit it either.
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 
-/// The gRPC methods that change nothing, so that a late call can fail with `DEADLINE_EXCEEDED`. A late call to any
+/// The gRPC methods that change nothing. A late call to one of them fails with `DEADLINE_EXCEEDED`. A late call to any
 /// other method has an unknown outcome. `Transactions/GetOutcome` is not listed, because its `settle` option aborts the
 /// transaction.
 const READS: &[&str] = &[
@@ -176,7 +176,8 @@ mod tests {
         }
     }
 
-    /// Serves these services. Also accepts HTTP/1, because the test needs a client without its own timeout.
+    /// Starts a server for `services` and returns its address. The server also accepts HTTP/1, so that the test can use
+    /// a plain client that does not enforce the timeout itself.
     async fn serve<S>(services: S) -> SocketAddr
     where
         S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,

@@ -241,9 +241,9 @@ impl ClusterStore {
         Err(map_is_busy())
     }
 
-    /// Converts a map stored as a single value (format 1): writes one part per keyspace, then replaces the head key
-    /// with one that omits the keyspaces. If the map changes meanwhile, the conversion stops and has no effect. `parts`
-    /// lists the parts that an earlier attempt left behind.
+    /// Converts a map that is stored as a single value (format 1). Writes one part per keyspace, then rewrites the head
+    /// key without the keyspaces. If the map changes meanwhile, the conversion stops and has no effect. `parts` lists
+    /// the parts that an earlier attempt left behind.
     async fn split_map(&self, map: &ClusterMap, parts: Vec<KeyspaceId>) -> Result<(), StoreError> {
         let stale = parts.into_iter().filter(|id| map.keyspace(*id).is_none());
         let mut ops: Vec<Op> = stale
@@ -263,7 +263,7 @@ impl ClusterStore {
         }
         tracing::info!(
             keyspaces = map.keyspaces().len(),
-            "split the stored cluster map into one part for each keyspace"
+            "the stored cluster map was split into one part for each keyspace"
         );
         Ok(())
     }
@@ -387,8 +387,8 @@ impl ClusterStore {
                 return Ok(NodeLease { lease });
             }
             // The map already has this node, so write only its lease key. Writing the map could convert it to a newer
-            // format, which the restart of an upgraded node must not do. Still check the map's version, because an
-            // operator may remove the node in the meantime.
+            // format, and restarting an upgraded node must not trigger that conversion. Still check the map's version,
+            // because an operator may remove the node in the meantime.
             let unchanged = vec![self.map_unchanged(map.version())];
             if let TxnOutcome::Succeeded { .. } = self.metadata.txn(unchanged, vec![alive.clone()]).await? {
                 return Ok(NodeLease { lease });
@@ -473,8 +473,9 @@ impl ClusterStore {
             .collect()
     }
 
-    /// Replaces a group's configuration if `expected` is its current `store_version`. Keeps the version in `proposal`
-    /// only if the group assigned it, as `raft` and `paxos` groups do.
+    /// Replaces a group's configuration if `expected` is its current `store_version`. `raft` and `paxos` groups assign
+    /// their own versions, so the store keeps the version in their `proposal`. For other groups, the store assigns the
+    /// version.
     ///
     /// After [`StoreError::Unknown`], the proposal may already be the current configuration or may take effect later.
     /// After any other error, the proposal never takes effect.
@@ -624,8 +625,9 @@ impl Watcher {
             Ok(changes) => changes,
             Err(error) => return Ok(error.to_string()),
         };
-        // Check that the store was not restored from a snapshot since the listing. Its revision would then be lower
-        // than the listing's, and the watch would report nothing until the store reached that revision again.
+        // Check that the store was not restored from a snapshot since the listing. A restored store has a lower
+        // revision than the listing, so the watch would report nothing until the store reached the listing's revision
+        // again.
         match self.store.metadata.list(&tokens_key).await {
             Ok(now) if now.revision < listing.revision => {
                 return Ok("the metadata store was restored to an earlier state".to_owned());

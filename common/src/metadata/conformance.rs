@@ -233,7 +233,8 @@ pub async fn invalid_transactions_are_rejected(subject: &dyn Subject) {
         store.txn(vec![], vec![leased("/a", lease)]).await,
         Err(MetadataError::NoSuchLease { lease })
     );
-    // Nothing was applied. A transaction without changes does not increment the revision.
+    // The revision is still `start`, because the rejected transactions applied nothing. The next transaction succeeds
+    // but changes nothing, so it does not increment the revision either.
     let untouched = TxnOutcome::Succeeded { revision: start };
     assert_eq!(store.txn(vec![absent("/a")], vec![delete("/a")]).await, Ok(untouched));
 }

@@ -304,8 +304,8 @@ impl Follower {
             if self.ended {
                 return None;
             }
-            // Mark the current revision as seen before reading the state. A change in between then wakes the wait
-            // below.
+            // Mark the current revision as seen before reading the state, so that any change after this point wakes the
+            // wait below.
             self.changed.borrow_and_update();
             let fetched = {
                 let store = self.store.upgrade()?;

@@ -96,7 +96,7 @@ pub struct KeyValue {
 /// All keys with a prefix, as of one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// The store's revision. A watch from the next revision on misses no change.
+    /// The store's revision. A watch that starts at the next revision sees every later change.
     pub revision: Revision,
     /// The entries, sorted by key.
     pub entries: Vec<KeyValue>,
@@ -251,8 +251,8 @@ pub enum MetadataError {
         /// The lease.
         lease: LeaseId,
     },
-    /// The store was restored from an older state. This key cannot change until the store is repaired. The request was
-    /// not applied.
+    /// The request was not applied, because the store was restored from an older state and is not repaired yet, or
+    /// because it belongs to another cluster.
     #[error("{0}")]
     RolledBack(String),
     /// The request is invalid and was not applied.
@@ -309,8 +309,8 @@ pub trait Metadata: Send + Sync + 'static {
         None
     }
 
-    /// Whether the store can be restored to an older state while replicas keep newer data. Such a store would assign
-    /// the ids of lost keyspaces and groups again.
+    /// Whether the store can be restored to an older state while replicas keep newer data. After a restore, the store
+    /// has forgotten the keyspaces and groups created since that state, so it could reuse their ids.
     fn can_roll_back(&self) -> bool {
         false
     }

@@ -243,7 +243,7 @@ impl MetadataState {
                 found.push(event.clone());
             }
         }
-        // Do not continue before `from`, which can be a future revision.
+        // The next call must not start before `from`, which can be a future revision.
         Ok((found, from.max(self.revision.next())))
     }
 }

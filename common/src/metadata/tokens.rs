@@ -1,7 +1,8 @@
 //! API tokens in the metadata store.
 //!
 //! All tokens are in one value, under `/fulcrum/<cluster>/tokens`. A change of any token is therefore a single event in
-//! the watch, and every token table is complete as of one revision. The key is absent until the first token is created.
+//! the watch, and a reader always gets all tokens from the same revision. The key is absent until the first token is
+//! created.
 
 use super::cluster_store::{ClusterStore, StoreError};
 use super::format::{decode_tokens, encode_tokens};
@@ -9,7 +10,7 @@ use super::{Compare, KeyValue, Op, Revision, TxnOutcome};
 use crate::auth::{Grant, NotAToken, TokenId, TokenRecord, TokenTable};
 use std::sync::Arc;
 
-/// Maximum number of attempts to change the tokens. An attempt fails if the tokens change meanwhile.
+/// Maximum number of attempts to update the token table. An attempt fails if another update changes the table first.
 const ATTEMPTS: u32 = 16;
 
 impl ClusterStore {
@@ -78,7 +79,7 @@ impl ClusterStore {
         self.change_tokens(change).await
     }
 
-    /// Applies `change` to the tokens. Retries if they have changed meanwhile.
+    /// Applies `change` to the token table with a compare-and-swap. Retries if another update changes the table first.
     async fn change_tokens<T>(
         &self,
         change: impl Fn(&mut TokenTable) -> Result<T, NotAToken>,

@@ -53,21 +53,22 @@ pub enum Command {
     /// evaluated independently. Each request carries the log position that its client has seen. The primary checks that
     /// position before it proposes the command. The entry does not store the position.
     Write(Vec<WriteRequest>),
-    /// A transaction that touches only this group. Before the primary proposes the command, it checks that its history
-    /// contains the log position that the client has seen. The entry does not store that position.
+    /// A transaction that touches only this group. The request carries the log position that the client has seen. The
+    /// primary checks that its own history contains this position, then proposes the command. The log entry does not
+    /// store the position.
     Transact {
         /// The group that runs the transaction.
         at: Participant,
         /// The transaction.
         request: Box<Transact>,
     },
-    /// Prepares a transaction. Before the primary proposes the command, it checks that its history contains the log
-    /// position that the client has seen.
+    /// Prepares a transaction. The request carries the log position that the client has seen. The primary checks that
+    /// its own history contains this position, then proposes the command.
     Prepare {
         /// The transaction's part in this group.
         request: Box<PrepareRequest>,
-        /// An older transaction that is waiting for one of the locks that this prepare needs. If set, the prepare is
-        /// rejected, so it cannot take the lock ahead of the older transaction.
+        /// An older transaction that is waiting for a lock that this prepare needs. If this field is set, the group
+        /// rejects the prepare, so that the prepare does not take the lock ahead of the older transaction.
         give_way: Option<TransactionId>,
     },
     /// Records the decision to abort a transaction, unless the transaction is already decided.
@@ -130,8 +131,8 @@ impl Command {
         }
     }
 
-    /// Returns the writes that this command itself applies. Excludes the writes of a prepare whose transaction is
-    /// decided by another group.
+    /// Returns the writes that take effect when this command is applied. A prepare returns its writes only in the
+    /// transaction's home group, where the prepare is also the commit.
     #[must_use]
     pub fn into_writes(self) -> Vec<WriteOp> {
         self.into_keyed_writes().into_iter().map(|(_, op)| op).collect()

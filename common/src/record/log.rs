@@ -1,5 +1,5 @@
-//! Encoding of log entries, positions and group configurations. It is the same on disk and in messages between
-//! replicas.
+//! Encoding of log entries, positions and group configurations. Files on disk and messages between replicas use the
+//! same encoding.
 
 use super::{Decoder, Malformed, get_list, put_bytes, put_list, put_varint};
 use bytes::{BufMut, BytesMut};

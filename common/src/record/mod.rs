@@ -24,7 +24,7 @@ pub enum Malformed {
     /// The checksum does not match.
     #[error("checksum mismatch")]
     Checksum,
-    /// A newer program wrote the record.
+    /// A newer version of Fulcrum wrote the record in an unknown format.
     #[error("unknown format {0}")]
     Format(u8),
     /// A tag is unknown.

@@ -8,9 +8,9 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// First pause between two attempts. Each further pause is twice as long.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// How long a request is retried while the group has too few in-sync replicas. The timeout outlasts a failover, but not
-/// an outage. It starts at the first `NotEnoughReplicas` error, because the request may have spent its earlier attempts
-/// waiting for a primary.
+/// How long a request is retried while the group has too few in-sync replicas. The timeout is long enough to wait out a
+/// failover, but not an outage. It counts from the first `NotEnoughReplicas` error, because earlier attempts may have
+/// spent time waiting for a primary.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether a coalesced request must be split after this error, because the error may concern only one
@@ -44,8 +44,8 @@ pub enum RequestKind {
 impl RequestKind {
     /// Returns the kind of a read at `level` by a client that has seen the group at position `seen`.
     ///
-    /// Without a position, a backup cannot prove that it has the client's earlier writes. Such a session read needs the
-    /// primary.
+    /// If `seen` is `None`, a session read needs the primary, because a backup cannot prove that it has the client's
+    /// earlier writes.
     #[must_use]
     pub fn of_read(level: Level, seen: Option<LogPosition>) -> Self {
         match level {
@@ -127,8 +127,8 @@ pub struct Attempts {
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
     /// requested data.
     gone: Option<Box<RequestError>>,
-    /// The `NoMajority` error, if a replica has returned one since the last pause. It becomes the final error if no
-    /// other replica responds.
+    /// The `NoMajority` error, if a replica has returned one since the last pause between attempts. The request fails
+    /// with this error if no replica gives a different response.
     no_majority: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
     others_respond: bool,
@@ -156,7 +156,8 @@ impl Attempts {
         }
     }
 
-    /// Marks the request as coalesced. It then fails at the first error that may concern only one of its operations.
+    /// Marks the request as coalesced. If a single operation may have caused an error, the request fails without a
+    /// retry, so that the caller can send each operation separately. See [`requires_split`].
     #[must_use]
     pub fn coalesced(self) -> Self {
         Self {
@@ -227,7 +228,8 @@ impl Attempts {
             return self.another(view, node);
         }
         if let RequestError::NoMajority { .. } = error {
-            // The majority may be on the other side of a partition and have a primary there.
+            // Try another replica: this one may be cut off by a partition, and the majority on the other side may have
+            // a primary.
             self.no_majority = Some(Box::new(error.clone()));
             self.last = Some(Box::new(error));
             return self.another(view, node);
@@ -282,7 +284,8 @@ impl Attempts {
         }
     }
 
-    /// Returns the last error as the final one. It becomes `Unknown` if an earlier attempt may have been applied.
+    /// Returns the last attempt's error as the request's final error. Returns `Unknown` instead if an earlier attempt
+    /// may have been applied.
     fn verdict(&self) -> RequestError {
         self.finally(self.last.as_deref().cloned().unwrap_or(RequestError::DeadlineExceeded))
     }
@@ -334,7 +337,8 @@ impl Attempts {
         if self.kind.needs_primary() {
             return primary.filter(able).or_else(|| self.rotate(replicas).find(able));
         }
-        // Try any replica first. If it cannot serve the read, use the primary.
+        // The first attempt of a read goes to any replica. After a replica has failed to serve the read, prefer the
+        // primary.
         let fallback = if self.unable.is_empty() {
             None
         } else {

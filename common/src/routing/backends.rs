@@ -144,7 +144,8 @@ impl Backends {
             .unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
     }
 
-    /// Sends a request to a node. `handler` gets the result, at the latest shortly after `give_up`.
+    /// Sends the request in `handler` to a node and passes the result to `handler`. If the node does not respond in
+    /// time, `handler` gets an error shortly after the deadline in [`Attempt::give_up`].
     ///
     /// Each stream has a single timer for all its requests. A timer per request would cost more than everything else
     /// here.
@@ -201,7 +202,8 @@ impl Backend {
             .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
             .keep_alive_timeout(KEEP_ALIVE_WITHIN)
             .keep_alive_while_idle(true)
-            // A late response to an abandoned call must not close the connection.
+            // Disable the limit on stream errors. The HTTP/2 library counts late responses to cancelled calls as
+            // protocol errors, and would close the connection at the limit.
             .http2_max_local_error_reset_streams(None);
         let channel = dialer.lazy(&endpoint);
         let outbox = Arc::new(Outbox::new(node));
@@ -347,8 +349,8 @@ impl Outbox {
         !self.state().unanswered.is_empty()
     }
 
-    /// Fails timed-out requests with `Lost`, for example when the node is paused or partitioned. This includes unsent
-    /// requests, because they stay in the send queue and may still be sent.
+    /// Fails timed-out requests with `Lost` (may have been applied), for example when the node is paused or
+    /// partitioned. Unsent requests also fail with `Lost`, because they stay in the send queue and may still be sent.
     fn give_up(&self) {
         let now = Instant::now();
         let late = AttemptError::Lost(format!("{} did not answer in time", self.node));
@@ -436,8 +438,8 @@ async fn exchange(mut client: NodeClient, outbox: &Outbox) -> AttemptError {
                 if outbox.is_closed() {
                     return AttemptError::Lost("this process is shutting down".into());
                 }
-                // Send one batch at a time. While the node accepts no more requests, this loop must keep reading
-                // responses: the node may be blocked until they are read.
+                // Send only one batch per iteration, so that this loop keeps reading responses. The node may stop
+                // accepting requests until its responses are read.
                 permit.send(outbox.take());
             }
             _ = sweep.tick(), if outbox.has_unanswered() => outbox.give_up(),

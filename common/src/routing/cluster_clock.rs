@@ -37,9 +37,9 @@ struct GroupTimes {
     read_at: Mono,
 }
 
-/// Returns the newest replicated time of any group, so that no group rejects an id issued at that time as too old.
-/// Ignores a group that is more than [`MAX_GROUP_TIME_SPREAD`] ahead of the group with the oldest time, because no
-/// timestamp would be valid in both.
+/// Returns the newest replicated time of any group, so that no group rejects an id with this timestamp as too old.
+/// Ignores times that are more than [`MAX_GROUP_TIME_SPREAD`] ahead of the oldest time, because no timestamp would be
+/// valid in two groups that far apart.
 fn newest_time(readings: impl Iterator<Item = GroupTimes>, now: Mono) -> Option<u64> {
     let passed = |reading: &GroupTimes| millis(now.since(reading.read_at));
     let times = readings.flat_map(|reading| {
@@ -100,8 +100,9 @@ impl ClusterClock {
         }
     }
 
-    /// Polls the shard-nodes for their groups' time now and waits up to 500 ms for the result. Call this before issuing
-    /// timestamps that clients keep. A wall clock jump may have advanced the groups' time since the last poll.
+    /// Requests an immediate poll of the shard-nodes and waits up to 500 ms for a poll to finish. Call this before
+    /// issuing timestamps that clients keep, because a wall clock jump may have advanced the groups' replicated time
+    /// since the last poll.
     pub async fn refreshed(&self) {
         let mut rounds = self.rounds.subscribe();
         let completed = *rounds.borrow();

@@ -1,5 +1,5 @@
-//! Keeps a routing table up to date from the metadata store. While the store is down, redirects from shard-nodes lead
-//! requests to new primaries, and the receipts of the responses update the table.
+//! Keeps a routing table up to date from the metadata store. While the store is down, requests still reach new
+//! primaries by following redirects from shard-nodes. The receipts in the responses then update the table.
 
 use super::RoutingTable;
 use crate::ClusterMap;

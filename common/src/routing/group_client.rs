@@ -23,7 +23,7 @@ pub struct GroupCall {
 
 /// A client for shard groups. It knows the cluster map and has streams to the shard-nodes.
 ///
-/// Coordinators call groups through this trait. Participants use it to ask a transaction's home group.
+/// Coordinators call groups through this trait. Participants use it to ask a transaction's home group for the decision.
 #[async_trait]
 pub trait GroupClient: Send + Sync {
     /// Calls a group. Follows redirects and retries until the group answers, the error is final, or `deadline` has
@@ -35,8 +35,8 @@ pub trait GroupClient: Send + Sync {
 
     /// Like [`Self::ask`], but returns at once and reports the result to `callback`. Use it for many concurrent calls.
     ///
-    /// `callback` is called exactly once, on any task, at the latest shortly after the deadline. Call this method
-    /// within a Tokio runtime.
+    /// `callback` is called exactly once and may run on any task. If no response arrives in time, it is called shortly
+    /// after the deadline. Call this method within a Tokio runtime.
     fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback)
     where
         Self: 'static,

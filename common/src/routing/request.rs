@@ -36,7 +36,7 @@ impl ReadConsistency {
         })
     }
 
-    /// Returns which replicas of a group can serve the read.
+    /// Returns the request kind, which determines the replicas of `group` that can serve the read.
     #[must_use]
     pub fn kind(&self, group: GroupId) -> RequestKind {
         RequestKind::of_read(self.level, self.seen(group))

@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Implements [`GroupClient`] over streams. It belongs to one runtime, like its [`Backends`].
+/// Implements [`GroupClient`] over streams to the shard-nodes. Do not share it between Tokio runtimes, because each
+/// connection in its [`Backends`] runs on the runtime that first uses the connection.
 pub struct StreamedGroupClient {
     table: Arc<RoutingTable>,
     backends: Backends,

@@ -104,7 +104,8 @@ impl RoutingTable {
         while !self.is_current(seen) {
             if !matches!(tokio::time::timeout_at(until, changes.changed()).await, Ok(Ok(()))) {
                 let reason = format!(
-                    "this server's cluster map is older than the session's ({seen}); the request was not applied; try again"
+                    "this server's cluster map is older than the one that the session has seen ({seen}); the request \
+                     was not applied; try again"
                 );
                 return Err(RequestError::Unreachable { reason });
             }

@@ -81,12 +81,12 @@ impl Validate for TlsConfig {
         let files = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
         let given = files.iter().any(|(_, file)| file.is_some());
         if let Some((missing, _)) = files.iter().find(|(_, file)| given && file.is_none()) {
-            let reason = "TLS needs tls.cert, tls.key and tls.ca; set this one, too, or none of them";
+            let reason = "TLS needs tls.cert, tls.key and tls.ca; set this one too, or remove all three to disable TLS";
             return Err(invalid(*missing, reason));
         }
         if !given && (self.direct_clients || self.metrics || self.client_certificates != ClientCertificates::default())
         {
-            let reason = "TLS options are set without encryption; also set tls.cert, tls.key and tls.ca";
+            let reason = "TLS options are set, but TLS is disabled; set tls.cert, tls.key and tls.ca to enable it";
             return Err(invalid("tls", reason));
         }
         if self.reload_every.is_zero() {
@@ -149,7 +149,7 @@ mod tests {
                 (c.cert, c.key, c.ca) = (None, None, None);
                 c.client_certificates = ClientCertificates::Optional;
             },
-            &["tls", "without encryption"],
+            &["tls", "TLS is disabled"],
         );
     }
 

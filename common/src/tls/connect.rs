@@ -41,7 +41,8 @@ pub struct Heard<S> {
 pub type Encrypted = Heard<Box<TlsStream<TcpStream>>>;
 
 /// Encrypts a connection to a server. The server's certificate must contain `name`. Calls `heard` with `Ok` when the
-/// first data arrives, or with the reason why none did. Does not call `heard` if the connection is dropped earlier.
+/// first data arrives, or with an error if the first read fails. Does not call `heard` if the connection is dropped
+/// before that read completes.
 ///
 /// # Errors
 /// The handshake failed. The message describes the cause and what the user can do about it.
@@ -57,8 +58,8 @@ pub async fn handshake(
 }
 
 impl<S> Heard<S> {
-    /// Wraps a connection. Calls `heard` with `Ok` when the first data arrives, or with the reason why none did. Does
-    /// not call `heard` if the connection is dropped earlier.
+    /// Wraps a connection. Calls `heard` with `Ok` when the first data arrives, or with an error if the first read
+    /// fails. Does not call `heard` if the connection is dropped before that read completes.
     pub fn new(stream: S, heard: impl FnOnce(Result<(), String>) + Send + 'static) -> Self {
         let heard: FirstDataReport = Box::new(heard);
         Self {
@@ -73,7 +74,7 @@ fn check_first_data(read: &io::Result<()>, data: &[u8]) -> Result<(), String> {
         (Err(error), _) => Err(not_connected(error)),
         (Ok(()), None) => Err(not_connected(&io::ErrorKind::UnexpectedEof.into())),
         (Ok(()), Some(&TLS_ALERT)) => {
-            Err("the server accepts only TLS; use https:// and set its CA (--tls-ca)".to_owned())
+            Err("the server accepts only TLS; use https:// and pass the server's CA with --tls-ca".to_owned())
         }
         (Ok(()), Some(_)) => Ok(()),
     }
@@ -117,7 +118,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Heard<S> {
     }
 }
 
-/// Opens a service's connections to other processes of the cluster. The default uses plain text.
+/// Opens a service's connections to other processes of the cluster. `Dialer::default` opens unencrypted connections.
 #[derive(Clone, Default)]
 pub struct Dialer {
     tls: Option<Arc<Tls>>,

@@ -1,7 +1,7 @@
 //! Converts rustls errors to messages that name the cause and what to do.
 //!
-//! A rejected client receives only a TLS alert. The server's log states the reason. On the client's side, these
-//! messages explain the alert.
+//! A rejected client receives only a TLS alert, and only the server's log states the exact reason. This module also
+//! provides the messages that explain such an alert to the client's user.
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 use std::io;
@@ -116,7 +116,7 @@ pub(super) fn not_connected(error: &io::Error) -> String {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
                 format!(
                     "{error}; the server closed the connection: it stopped, does not use TLS, or rejected the \
-                     client's certificate (see its log)"
+                     client's certificate; see the server's log"
                 )
             }
             _ => error.to_string(),
@@ -145,8 +145,8 @@ fn of_server_certificate(error: &CertificateError) -> &'static str {
             "the server's certificate is not valid yet; check the clocks of this machine and of the issuer"
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "the server's certificate is not signed by the given authority; set the server's authority (tls.ca, \
-             --tls-ca)"
+            "the server's certificate is not signed by the given authority; set tls.ca or --tls-ca to the CA that \
+             signed it"
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "the server's certificate is valid for other names; connect to a name in the certificate, or set the \
@@ -163,7 +163,7 @@ fn of_server_certificate(error: &CertificateError) -> &'static str {
 fn of_alert_from_server(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRequired => {
-            "the server requires a certificate; set a client certificate and its key (tls.cert and tls.key, \
+            "the server requires a certificate; set a client certificate and its key (tls.cert and tls.key, or \
              --tls-cert and --tls-key)"
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
@@ -202,8 +202,8 @@ pub(super) fn own_certificate(error: &Error) -> String {
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => {
-            "the certificate must allow server and client authentication; reissue it with extended key usages \
-             serverAuth and clientAuth"
+            "the certificate does not allow both server and client authentication; reissue it with extended key \
+             usages serverAuth and clientAuth"
         }
         _ => "the certificate cannot be used",
     };

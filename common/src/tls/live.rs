@@ -2,8 +2,8 @@
 //!
 //! A task reads the files periodically and compares their contents. It does not rely on modification times, because a
 //! mounted Kubernetes secret changes through a symbolic link. New connections use the new files if they are valid.
-//! Existing connections continue. Invalid files are reported only if a second check finds the same contents, because
-//! certificate and key are rarely replaced at the same moment.
+//! Existing connections continue. The certificate and the key are often replaced one after the other, so they can
+//! briefly mismatch. The task therefore logs invalid files only if a second check finds the same contents.
 
 use super::config::{TlsConfig, check_server_name};
 use super::handshake_failures::HandshakeFailures;
@@ -36,8 +36,8 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Loads the configured files and starts a task that reloads them until the value is dropped. Returns `None` if TLS
-    /// is not configured. Must be called within a runtime that lives as long as the value.
+    /// Loads the configured files and starts a task that reloads them until the returned `Tls` is dropped. Returns
+    /// `None` if TLS is not configured. Call this within a Tokio runtime that lives as long as the `Tls`.
     ///
     /// # Errors
     /// If a file cannot be read, the key does not match the certificate, or other processes would reject the
@@ -160,8 +160,8 @@ struct Found {
 }
 
 impl Found {
-    /// Returns whether to log the invalid file contents that have this fingerprint. Returns `true` only once, when a
-    /// second consecutive check finds the same contents.
+    /// Returns whether to log an error for the invalid file contents with this fingerprint. Returns `true` only once
+    /// per fingerprint: on the second consecutive check that finds these contents.
     fn must_report(&mut self, fingerprint: u128) -> bool {
         let again = self.refused.replace(fingerprint) == Some(fingerprint);
         again && self.reported.replace(fingerprint) != Some(fingerprint)

@@ -90,8 +90,8 @@ pub(super) fn client(contents: &Contents) -> Result<Arc<ClientConfig>, ConfigErr
         None => None,
     };
     if let Some(identity) = &identity {
-        // The servers may verify client certificates against a different authority, so only the validity period is
-        // checked here.
+        // Check only the validity period of the client's certificate, not its issuer. The servers may trust a different
+        // authority than this client does.
         if let Err(error) = as_client(&roots, identity)
             && validity::is_about_time(&error)
         {
@@ -186,8 +186,9 @@ fn as_server(roots: &RootCertStore, identity: &CertificateAndKey) -> Result<(), 
     )
 }
 
-/// Checks that the certificate is valid for both server and client authentication, because a service has both roles.
-/// Without this check, each peer would reject a bad certificate separately, and the cause would be hard to find.
+/// Checks that the certificate is valid for both server and client authentication, because a service both accepts and
+/// opens connections. Without this check, each peer would reject a bad certificate separately, and the cause would be
+/// hard to find.
 fn check(roots: &Arc<RootCertStore>, identity: &CertificateAndKey, role: &RoleName) -> Result<(), ConfigError> {
     let judged = as_client(roots, identity).and_then(|()| as_server(roots, identity));
     judged.map_err(|error| invalid("tls.cert", own_certificate(&error)))?;
@@ -223,8 +224,8 @@ fn server_config(
     Ok(Arc::new(config))
 }
 
-/// Builds a client configuration. If `role` is set, a server's certificate must contain that name in addition to the
-/// server's own name.
+/// Builds a client configuration. If `role` is set, a server's certificate must contain both the server's host name and
+/// the DNS name `role`.
 fn client_config(
     roots: Arc<RootCertStore>,
     identity: Option<&CertificateAndKey>,

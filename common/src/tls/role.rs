@@ -31,8 +31,8 @@ pub enum PeerRole {
     Service,
 }
 
-/// Rejects calls that do not come from the cluster's own processes. For internal services that share a port with the
-/// client API. Has no effect on unencrypted connections.
+/// An interceptor that rejects calls unless they come from the cluster's own processes. It protects internal services
+/// that share a port with the client API. It allows all calls on unencrypted connections.
 #[derive(Clone, Debug)]
 pub struct OnlyServices {
     encrypted: bool,
@@ -74,8 +74,8 @@ pub(super) fn check_role_name(name: &str) -> Result<(), String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if name.is_empty() || !name.chars().all(fits) {
         return Err(format!(
-            "'{name}' is not a valid name; use only letters, digits and hyphens, because a wildcard can match a name \
-             with dots"
+            "'{name}' is not a valid name; use only letters, digits and hyphens (a name with dots could match a \
+             wildcard certificate)"
         ));
     }
     match ServerName::try_from(name) {
@@ -174,8 +174,8 @@ impl ClientCertVerifier for ServicesOnly {
     }
 }
 
-/// Accepts a server only if its CA-signed certificate contains the service name. The usual check of the server's own
-/// name also applies. The cluster's own processes connect to no other servers.
+/// Accepts a server only if its CA-signed certificate contains the service name (`tls.service_name`). The usual host
+/// name check also applies. The cluster's own processes use this verifier when they connect to each other.
 #[derive(Debug)]
 pub(super) struct ServersWithRole {
     by_authority: Arc<WebPkiServerVerifier>,

@@ -124,9 +124,9 @@ struct Accepting {
     order: VecDeque<Handshake>,
 }
 
-/// Accepts connections up to the limit and disables Nagle's algorithm. With an acceptor, the connections are encrypted.
-/// A connection fails if its client does not send the HTTP/2 preface in time. Dropping the stream cancels the TLS
-/// handshakes in flight.
+/// Returns a stream of accepted connections, up to the connection limit. Disables Nagle's algorithm on each connection,
+/// and encrypts it if `acceptor` is set. A connection fails if its client does not send the HTTP/2 preface in time.
+/// Dropping the stream cancels the TLS handshakes in flight.
 pub fn connections(
     listener: TcpListener,
     acceptor: Option<Acceptor>,

@@ -1,8 +1,8 @@
 //! Determines the period of validity of a certificate.
 //!
 //! rustls reveals the validity period only in its verification errors. These functions therefore verify the certificate
-//! at a chosen time. rustls checks the period of an end-entity certificate first, so other problems of the certificate
-//! do not affect the result.
+//! as of a chosen time and inspect the error. rustls checks the validity period of an end-entity certificate first, so
+//! other defects of the certificate do not affect the result.
 
 use super::material::{provider, wall};
 use rustls::pki_types::pem::PemObject;

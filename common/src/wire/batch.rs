@@ -67,8 +67,8 @@ impl<M> Default for BatchBuilder<M> {
 }
 
 impl<M> BatchBuilder<M> {
-    /// Limits each batch to this many bytes. With smaller batches, the receiver decodes one while the next is in
-    /// transit.
+    /// Creates a builder that limits each batch to `bytes` bytes. Small batches let the receiver decode one batch while
+    /// the next is in transit.
     #[must_use]
     pub fn of_at_most(bytes: usize) -> Self {
         Self {

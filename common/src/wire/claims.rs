@@ -24,7 +24,7 @@ pub struct Claims {
     pub replica: NodeId,
     /// Role of that node's replica in the group.
     pub role: Role,
-    /// The last entry that a read saw, or the entry of a write.
+    /// Log position of the last entry that the read saw, or of the entry that contains the write.
     pub position: LogPosition,
     /// The achieved level.
     pub achieved: Level,

@@ -29,7 +29,8 @@ fn with_positions(encoded: Bytes, seen: impl IntoIterator<Item = Option<LogPosit
 /// The command is malformed, or this version does not know its format or kind.
 pub(super) fn command_from_wire(wire: internal::Command) -> Result<Operation, Malformed> {
     use TransactionOperation as T;
-    // Index 0 precedes the first entry and is part of every history, so it needs no check and becomes `None`.
+    // A position with index 0 becomes `None`, which means "nothing to check". Index 0 precedes the first entry, so
+    // every log contains it.
     let positions = wire.seen.into_iter().map(LogPosition::from);
     let mut positions = positions.map(|seen| (seen.index != Index::ZERO).then_some(seen));
     let mut seen = || positions.next().flatten();

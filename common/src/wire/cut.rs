@@ -10,7 +10,8 @@ use fulcrum_types::{
 use internal::cut_answer as a;
 use internal::cut_request as r;
 
-/// Converts an operation. Steps become log entries and are sent as commands.
+/// Converts a cut operation to the wire. A `CutOperation::Step` becomes a log entry, so it is sent as an encoded
+/// command.
 pub(super) fn operation_to_wire(operation: CutOperation) -> internal::request::Operation {
     let (id, query) = match operation {
         CutOperation::Step(step) => return command_to_wire(None, &Command::Cut(step)),

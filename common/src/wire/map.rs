@@ -143,8 +143,8 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
     }
 }
 
-/// Converts a routing view from the wire. Use the result only for routing, because it lacks the counters from which new
-/// ids are assigned.
+/// Converts a routing view from the wire. Use the result only for routing, because its cluster map lacks the counters
+/// that assign new keyspace and group ids.
 ///
 /// # Errors
 /// Names the missing or invalid field. Also fails if a slot refers to a group that the map does not contain.

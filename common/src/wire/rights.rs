@@ -112,7 +112,8 @@ impl Needs for v1::CommitRequest {
 }
 
 impl Needs for v1::TransactionOutcomeRequest {
-    /// Without a key, the lookup asks every group, so it requires the write right in all keyspaces.
+    /// Without `first_written`, the home group is unknown and the lookup asks every group. Such a lookup requires the
+    /// write right in all keyspaces.
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
         let keyspace = self.first_written.as_ref().map(|key| key.keyspace.as_str());
         caller.may(Right::Write, keyspace.unwrap_or(Scope::ALL))

@@ -339,8 +339,8 @@ impl Reply {
         }
     }
 
-    /// Whether a read was served at a weaker level than the requested one. The request must list that level as
-    /// acceptable.
+    /// Whether a read was served at a weaker level than the requested one. This happens only if the request lists the
+    /// weaker level as acceptable.
     #[must_use]
     pub fn is_weaker(&self) -> bool {
         match self {

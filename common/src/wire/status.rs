@@ -197,12 +197,14 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
                 scope: error.keyspace,
                 right,
             },
-            // This release does not know the named access right. The error still means that the request was rejected.
+            // The error names an access right that this release does not know. Fall back to the error's `action` field,
+            // which still says that the request was rejected.
             Err(_) => by_action(error),
         },
         "ABORTED" => match error.abort.map(TryInto::try_into) {
             Some(Ok(cause)) => RequestError::Aborted { id: id(), cause },
-            // This release does not know the abort cause. The error still means that the attempt was aborted.
+            // This release does not know the abort cause. Fall back to the error's `action` field, which still says
+            // that the attempt was aborted.
             _ => by_action(error),
         },
         "LOCKED" => RequestError::Locked { by: id() },
@@ -277,8 +279,8 @@ pub fn error_from_status(status: &Status) -> RequestError {
         Code::InvalidArgument | Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated => {
             RequestError::Invalid { reason }
         }
-        // Even `ResourceExhausted` means an unknown outcome, because the response to an applied write can exceed a
-        // message size limit.
+        // All other codes mean an unknown outcome. This includes `ResourceExhausted`: a write may have been applied
+        // although its response exceeded a message size limit.
         _ => RequestError::Unknown { reason },
     }
 }

@@ -8,7 +8,7 @@ const HEADER: &str = "grpc-timeout";
 /// Upper limit of the time reserved for sending the response to the client. A service reserves a tenth of the client's
 /// timeout, up to this value.
 const RESPONSE_RESERVE_MAX: Duration = Duration::from_millis(50);
-/// Maximum deadline of any request. It also bounds the lifetime of requests orphaned by a broken stream.
+/// Maximum deadline of any request. It also limits how long a request keeps running after its stream has broken.
 pub const LONGEST_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The client's `grpc-timeout`, if the request has a valid one.

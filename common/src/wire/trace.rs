@@ -7,7 +7,7 @@ use tonic::{Response, Status};
 
 const TRACEPARENT: &str = "traceparent";
 
-/// Converts a context for a batch. The result is empty if the trace is not recorded.
+/// Encodes a trace context for an operation in a batch message. Returns empty bytes if the trace is not recorded.
 #[must_use]
 pub fn to_wire(context: Option<TraceContext>) -> Bytes {
     match context.and_then(TraceContext::if_sampled) {
@@ -16,8 +16,8 @@ pub fn to_wire(context: Option<TraceContext>) -> Bytes {
     }
 }
 
-/// Converts a context from a batch. Returns `None` for malformed input, because a request must not fail because of its
-/// trace. Also returns `None` if the trace is not recorded.
+/// Decodes the trace context of an operation in a batch message. Returns `None` for malformed input, because a request
+/// must not fail because of its trace. Also returns `None` if the trace is not recorded.
 #[must_use]
 pub fn from_wire(bytes: &[u8]) -> Option<TraceContext> {
     match bytes {

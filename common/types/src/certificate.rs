@@ -1,16 +1,16 @@
 //! Finds the replica that must report the writes that a failover lost.
 //!
-//! A replica that wins an epoch in an `async` keyspace opens a loss certificate. The primary of the previous epoch must
-//! then report its losses, because it knows every write that it acknowledged.
+//! In an `async` keyspace, the replica that wins the election for an epoch opens a loss certificate. The primary of the
+//! previous epoch must then report the lost writes, because that primary knows every write that it acknowledged.
 //!
-//! An epoch is **empty** if it acknowledged no write, because its election winner never served as primary or never had
-//! a lease. The primary of the preceding epoch must then report its losses instead. An epoch counts as empty if a
-//! replica reports it as empty, or if its winner reports that it never served. Each winner identifies the previous
-//! winner from the configuration that it replaced.
+//! An epoch is **empty** if no write was acknowledged in it, because its election winner never served as primary or
+//! never had a lease. The duty to report then passes to the primary of the epoch before the empty one. An epoch counts
+//! as empty if a replica reports it as empty, or if its winner reports that it never served. Each winner learns the
+//! previous epoch's winner from the configuration that the election replaced.
 //!
-//! A loss report compares the log of a former primary with the history of one epoch. An empty epoch acknowledged
-//! nothing, so its history can itself be lost. A comparison with that history therefore does not show what later epochs
-//! lost.
+//! A loss report lists the entries of a former primary that are missing from the history of a later epoch. If that
+//! later epoch is empty, another failover can discard entries of its history too. A report against an empty epoch can
+//! therefore miss entries that a subsequent failover lost.
 
 use crate::configuration::Member;
 use crate::ids::Epoch;
@@ -22,8 +22,8 @@ pub struct LossReports {
     empty: BTreeSet<Epoch>,
     won: BTreeMap<Epoch, Member>,
     never_led: Vec<(Member, Epoch, Epoch)>,
-    /// For each epoch whose primary has reported its losses: the newest epoch whose history was compared with that
-    /// primary's log.
+    /// Maps each epoch whose primary has reported its lost writes to the newest epoch that it reported against. A
+    /// report against an epoch lists the primary's entries that are missing from that epoch's history.
     reported: BTreeMap<Epoch, Epoch>,
 }
 
@@ -33,8 +33,8 @@ impl LossReports {
         self.empty.insert(epoch);
     }
 
-    /// Records which replica won the election for an epoch. The next winner reads this from the configuration that it
-    /// replaces.
+    /// Records that replica `by` won the election for `epoch`. The winner of the next epoch learns this fact from the
+    /// configuration that it replaces.
     pub fn won(&mut self, epoch: Epoch, by: Member) {
         self.won.insert(epoch, by);
     }

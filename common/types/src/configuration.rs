@@ -1,8 +1,8 @@
 //! Membership of a shard group.
 //!
 //! In the modes `sync` and `async`, the metadata store holds the configuration, and only a compare-and-swap changes it.
-//! In the modes `raft` and `paxos`, the group changes its configuration itself. The metadata store then holds a copy for
-//! routers and placement, and the list of nodes that should hold a replica.
+//! In the modes `raft` and `paxos`, the group changes its configuration itself. The metadata store then holds a copy
+//! for routers and placement, and the list of nodes that should hold a replica.
 
 use crate::ids::{ConfigVersion, DataId, Epoch, NodeId};
 use crate::mode::Mode;
@@ -47,8 +47,8 @@ impl ModeChange {
 /// Configuration of a shard group: version, epoch, primary, in-sync set and replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfiguration {
-    /// Orders the configurations of the group. The metadata store assigns it in `sync` and `async`, and the primary in
-    /// `raft` and `paxos` (see [`ConfigVersion::first_of`]).
+    /// Orders the configurations of the group. In `sync` and `async`, the metadata store assigns the version. In `raft`
+    /// and `paxos`, the primary assigns it (see [`ConfigVersion::first_of`]).
     pub version: ConfigVersion,
     /// The epoch of `primary`.
     pub epoch: Epoch,
@@ -65,7 +65,8 @@ pub struct GroupConfiguration {
     pub replicas_version: ConfigVersion,
     /// The last mode change that the group has carried out. `None` if the group still has its initial mode.
     pub mode_change: Option<ModeChange>,
-    /// The epoch in which the group last left `async`, or 0. Earlier epochs can have lost acknowledged writes.
+    /// The epoch in which the group last changed from `async` to another mode, or 0 if it never did. Writes
+    /// acknowledged in earlier epochs may have been lost.
     pub left_async_in: Epoch,
 }
 

@@ -59,13 +59,13 @@ pub enum CutStep {
         /// Longest duration of the pause, in replicated time. The pause then ends by itself.
         pause: Duration,
     },
-    /// Resumes the group. The response is [`CutAnswer::Paused`] if the pause lasted until now, otherwise
-    /// [`CutAnswer::Lapsed`].
+    /// Resumes the group. The response is [`CutAnswer::Paused`] if the group was still paused when it applied this
+    /// step, otherwise [`CutAnswer::Lapsed`].
     Resume {
         /// Id of the cut.
         id: CutId,
     },
-    /// Keeps the pinned snapshot on every replica. The response is [`CutAnswer::Done`].
+    /// Postpones the expiry of the pinned snapshot on every replica. The response is [`CutAnswer::Done`].
     Keep {
         /// Id of the cut.
         id: CutId,
@@ -80,7 +80,7 @@ pub enum CutStep {
 /// A request to a group for a cut. Every request is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutOperation {
-    /// Sent to the primary.
+    /// A step that goes through the group's log. Only the primary accepts it.
     Step(CutStep),
     /// Reads a page of the pinned snapshot, from any replica that has it. The response is [`CutAnswer::Page`].
     Read {
@@ -93,8 +93,8 @@ pub enum CutOperation {
         /// Approximate limit in bytes.
         max_bytes: u32,
     },
-    /// Asks which of these transactions the cut contains as committed. Any replica of the home group that has the
-    /// pinned snapshot can answer. The response is [`CutAnswer::Verdicts`], with one verdict per transaction.
+    /// Asks which of these transactions were committed as of the cut. Any replica of the home group that has the pinned
+    /// snapshot can answer. The response is [`CutAnswer::Verdicts`], with one verdict per transaction.
     LookUp {
         /// Id of the cut.
         id: CutId,
@@ -123,7 +123,8 @@ impl CutOperation {
 /// Response of a group to a [`CutOperation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutAnswer {
-    /// The point at which the group paused. The group is still paused, or stayed paused until the resume.
+    /// In response to `Pause`: the group is paused now. In response to `Resume`: the group stayed paused until it was
+    /// resumed, so the pause did not end early. Contains the point at which the group paused.
     Paused(CutPoint),
     /// The pause for this cut has already ended, or the group is paused for another cut.
     Lapsed,
@@ -140,7 +141,7 @@ pub enum CutAnswer {
 pub struct CutPage {
     /// Committed values, without the effect of any intents.
     pub rows: Vec<(Bytes, Versioned)>,
-    /// Intents on keys of the same range.
+    /// Intents on keys in this page's key range.
     pub intents: Vec<CutIntent>,
     /// Start key of the next page. `None` on the last page.
     pub next: Option<Bytes>,
@@ -170,7 +171,7 @@ pub enum CutVerdict {
     Committed(Fingerprint),
     /// Not committed before the cut. If the transaction commits later, that commit is not part of the cut.
     NotCommitted,
-    /// The snapshot has no record of the transaction, which is so old that its commit record may have been deleted. The
-    /// cut cannot determine the outcome.
+    /// The snapshot has no record of the transaction. The transaction is so old that its commit record may have been
+    /// deleted, so the cut cannot determine the outcome.
     Expired,
 }

@@ -50,7 +50,7 @@ pub enum RequestError {
         /// A replica that can serve the level, if one is known.
         hint: Option<NodeId>,
     },
-    /// The new primary has not committed its inherited entries and the no-op of its epoch yet.
+    /// The new primary has not yet committed the entries from earlier epochs and the no-op that starts its own epoch.
     NotReady,
     /// The primary's lease expired, and a confirming round did not succeed in time.
     Fenced,
@@ -82,7 +82,8 @@ pub enum RequestError {
         /// The position that the session has seen.
         seen: LogPosition,
     },
-    /// A watch cannot continue. No replica keeps the log from that position, so changes would be missing.
+    /// A watch cannot continue, because every replica has compacted the log past the watch's position. The watch would
+    /// miss changes.
     Compacted {
         /// The group.
         group: GroupId,
@@ -175,8 +176,8 @@ pub enum RequestError {
         /// The right that the request needs.
         right: Right,
     },
-    /// The receipt of a read does not prove the requested level, so the router withheld the response. For a write, the
-    /// error is [`RequestError::Unknown`].
+    /// The receipt of a read does not prove the requested level, so the router withheld the response. A write with a
+    /// violated receipt fails with [`RequestError::Unknown`] instead.
     ReceiptViolated {
         /// The replica that answered, and what its receipt fails to prove.
         reason: String,
@@ -292,12 +293,14 @@ impl fmt::Display for Cause<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             RequestError::WrongGroup { map_version } => {
-                write!(f, "this node does not own the key in cluster map {map_version}")
+                write!(f, "this node does not own the key in cluster map version {map_version}")
             }
             RequestError::NotPrimary { hint: Some(node) } => {
-                write!(f, "this node is not the primary (last known: {node})")
+                write!(f, "this node is not the primary (last known primary: {node})")
             }
-            RequestError::NotPrimary { hint: None } => f.write_str("this node is not the primary (last known: none)"),
+            RequestError::NotPrimary { hint: None } => {
+                f.write_str("this node is not the primary and does not know which node is")
+            }
             RequestError::CannotServe { level, bound, .. } => {
                 write!(f, "this replica cannot serve {level} reads")?;
                 match bound {
@@ -310,7 +313,7 @@ impl fmt::Display for Cause<'_> {
                 f.write_str("the primary's lease expired, and the in-sync replicas did not confirm its role in time")
             }
             RequestError::NotEnoughReplicas { have, need } => {
-                write!(f, "replicas in sync: {have}, min_in_sync is {need}")
+                write!(f, "too few replicas are in sync (in sync: {have}, min_in_sync: {need})")
             }
             RequestError::NoMajority { group, have, need } => write!(
                 f,
@@ -328,7 +331,7 @@ impl fmt::Display for Cause<'_> {
                 kept_after,
             } => write!(
                 f,
-                "group {group} has compacted its log up to index {kept_after}, but the watch is at entry {after}"
+                "group {group} has compacted its log up to index {kept_after}, but the watch is still at index {after}"
             ),
             RequestError::IllegalLevel { level, mode } => write!(f, "{mode} keyspaces cannot serve {level} reads"),
             RequestError::UnknownKeyspace { keyspace } => write!(f, "no keyspace '{keyspace}'"),
@@ -382,7 +385,7 @@ impl fmt::Display for RequestError {
             RequestError::Locked { by } => {
                 return write!(
                     f,
-                    "{}; the request was not applied; retry (see `fulcrum txn show {by}`)",
+                    "{}; the request was not applied; retry, or inspect that transaction with `fulcrum txn show {by}`",
                     Cause(self)
                 );
             }
@@ -424,7 +427,7 @@ impl fmt::Display for RequestError {
             RequestError::PausedForBackup => "the request was not applied; retry after a pause",
             RequestError::BackupCutExpired { .. } => "start the backup again",
             RequestError::TooManyBackups { .. } => {
-                "no backup was started; retry when one of them has ended (killed backups expire within 1 minute)"
+                "no backup was started; retry when one of those backups has ended (killed ones expire within 1 minute)"
             }
             RequestError::TransactionIdReused { .. } => {
                 "this transaction was not applied; use a new id for each attempt"

@@ -145,8 +145,9 @@ pub struct IdempotencyKey {
     pub client: ClientId,
     /// The client's number for this request.
     pub sequence: Sequence,
-    /// When a server issued the client's id, in milliseconds since the Unix epoch. Once the retention period has passed
-    /// since then, the group drops the outcome and rejects the request as expired.
+    /// Time at which a server issued the client's id, in milliseconds since the Unix epoch. The keyspace's
+    /// `idempotency_retention` counts from this time. After that period, the group drops the stored outcome and rejects
+    /// the request as expired.
     pub issued_at_ms: u64,
     /// The low-water mark. All requests of this client with a lower sequence number have completed. Their outcomes are
     /// dropped, and retries of them are rejected.
@@ -160,15 +161,16 @@ pub struct ReadRequest {
     pub level: Level,
     /// Weaker levels that the client accepts, in order of preference. A read never falls back to an unlisted level.
     pub acceptable: Vec<Level>,
-    /// The newest position of this group that the client has seen. A [`Level::Session`] read waits for this position or
-    /// is redirected. At every level, a replica whose history conflicts with this position returns an error.
+    /// The newest log position of this group that the client has seen. For a [`Level::Session`] read, a replica either
+    /// waits until it has reached this position or redirects the read. At every level, a replica whose history
+    /// conflicts with this position returns an error.
     pub seen: Option<LogPosition>,
     /// What to read.
     pub query: Query,
 }
 
 impl ReadRequest {
-    /// A read at exactly this level, by a client that has not seen any position of the group.
+    /// Creates a read at `level` with no weaker fallback levels and no session position (`seen`).
     #[must_use]
     pub fn new(level: Level, query: Query) -> Self {
         Self {
@@ -232,11 +234,13 @@ impl Query {
 /// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesQuery {
-    /// Return changes after this cursor. `None` returns no changes, only the position up to which the log is applied.
+    /// The response contains the changes after this cursor. If `None`, the response contains no changes, only the
+    /// position of the last applied entry.
     pub after: Option<Cursor>,
     /// Keys to report.
     pub selection: Selection,
-    /// Approximate limit in bytes. Entries are never split. If there is a change, at least one entry is returned.
+    /// Approximate limit on the size of the returned changes, in bytes. The changes of one log entry are always
+    /// returned together, even if they exceed the limit.
     pub max_bytes: u32,
     /// Maximum time to wait for a change. If none occurs, the response contains no changes, only the log position that
     /// was reached.
@@ -250,9 +254,9 @@ pub enum Operation {
     Read(ReadRequest),
     /// Write requests of clients, in one log entry.
     ///
-    /// A single request waits for locks. Several requests form a coalesced request, in which each has its own result
-    /// and no key occurs twice. A coalesced write to a locked key fails with [`RequestError::Locked`], so that it does
-    /// not delay the other requests.
+    /// A single request waits if one of its keys is locked. Several requests form a coalesced request: each has its own
+    /// result, and no key occurs twice. In a coalesced request, a write to a locked key fails at once with
+    /// [`RequestError::Locked`], so that it does not delay the other requests.
     Write(Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
     Outcome(IdempotencyKey),
@@ -276,7 +280,7 @@ pub struct WriteRequest {
 }
 
 impl WriteRequest {
-    /// A request of a client that has not seen any position of the group.
+    /// Creates a request with no session position (`seen`).
     #[must_use]
     pub fn new(idempotency: Option<IdempotencyKey>, ops: Vec<WriteOp>) -> Self {
         Self {
@@ -361,7 +365,7 @@ pub enum Answer {
     Changes {
         /// The changes in log order.
         changes: Vec<Change>,
-        /// The response contains all changes up to this cursor. This cursor is never before the request's cursor.
+        /// The response contains all changes up to `reached`. `reached` is never before the cursor in the request.
         reached: Cursor,
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,

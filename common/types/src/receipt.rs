@@ -44,7 +44,8 @@ pub enum StalenessBasis {
     /// After the read arrived, every in-sync replica confirmed that this replica is still the primary. In `raft` and
     /// `paxos`, a majority confirmed it.
     ConfirmingRound,
-    /// While its lease was valid, the primary sent a heartbeat that echoed this replica's own clock reading.
+    /// The primary, while holding a valid lease, sent a heartbeat that echoed an earlier clock reading of this replica.
+    /// The staleness bound counts from that reading.
     HeartbeatAck,
     /// No proof. The staleness is unknown.
     None,
@@ -78,8 +79,8 @@ pub struct Receipt {
     pub replica: NodeId,
     /// Role of that node's replica in the group.
     pub role: Role,
-    /// Epoch in which the entry at `index` was created, which can be older than the current epoch. Session tokens use
-    /// it.
+    /// Epoch in which the entry at `index` was created. It can be older than the group's current epoch. Session tokens
+    /// store it together with `index`.
     pub epoch: Epoch,
     /// The applied index that a read saw, or the index of the write. For a lookup, the index of the write that was
     /// looked up.
@@ -108,8 +109,8 @@ impl Receipt {
         LogPosition::new(self.epoch, self.index)
     }
 
-    /// Whether a read was served at a weaker level than the requested one. The request must list that level as
-    /// acceptable.
+    /// Whether a read was served at a weaker level than the requested one. This happens only if the request lists the
+    /// weaker level as acceptable.
     #[must_use]
     pub fn is_weaker(&self) -> bool {
         self.achieved.name() != self.asked.name()

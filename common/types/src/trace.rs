@@ -28,8 +28,8 @@ impl TraceContext {
         self.sampled.then_some(self)
     }
 
-    /// Parses the value of a `traceparent` header. For later versions of the format, it reads the known fields, as the
-    /// W3C standard requires.
+    /// Parses the value of a `traceparent` header. If the header has a format version above `00`, parses the known
+    /// fields and ignores the rest, as the W3C standard requires.
     #[must_use]
     pub fn from_traceparent(text: &str) -> Option<Self> {
         let (version, rest) = text.trim().split_once('-')?;

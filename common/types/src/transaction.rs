@@ -23,7 +23,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId {
     /// Start time of the attempt, before its first read, in milliseconds since the Unix epoch. The client computes it
-    /// from the server-assigned issue time of its client id plus the time elapsed since then. All checks of the
+    /// as the server's time when the client id was issued, plus the time elapsed since then. All checks of the
     /// transaction's age use this value.
     pub begun_at_ms: u64,
     /// The client that runs the transaction.
@@ -96,8 +96,8 @@ impl Participant {
     }
 }
 
-/// The version and value that a transaction read from a key. Once the key changes, this pair never recurs. A deleted or
-/// expired value leaves a versioned tombstone, which outlives any transaction.
+/// The version and value that a transaction read from a key. After the key changes, no read returns this pair again.
+/// This also holds for absent keys: a delete or an expiry leaves a versioned tombstone, which outlives any transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Version of the key's last write, deletes included. 0 if no write is recorded.
@@ -169,7 +169,8 @@ pub struct Part {
     pub writes: Vec<KeyWrite>,
 }
 
-/// A transaction on a single group, in one log entry. It holds no locks while it waits, so wait-die never aborts it.
+/// A transaction on a single group, in one log entry. It holds no locks while it waits for a locked key, so wait-die
+/// never aborts it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transact {
     /// Id of the attempt.
@@ -197,9 +198,9 @@ pub struct PrepareRequest {
     pub participants: Vec<Participant>,
     /// The newest position of this group that the client has seen.
     pub seen: Option<LogPosition>,
-    /// Yes votes of all other participants, in participant order. Only the request to the home group contains them,
-    /// because the home group prepares last. The home group's own yes vote commits the transaction, and the same log
-    /// entry records the commit.
+    /// Yes votes of all participants except the home group, in participant order. Empty unless the recipient is the
+    /// home group, which prepares last. The home group's own yes vote commits the transaction, so one log entry records
+    /// both its prepare and the commit.
     pub votes: Vec<CommittedPart>,
     /// The reads, conditions and writes in this participant.
     pub part: Part,
@@ -250,8 +251,8 @@ pub enum AbortCause {
     },
     /// The deadline passed before the decision.
     OutOfTime,
-    /// A participant stopped receiving the coordinator's heartbeats before the decision, and recorded the abort at the
-    /// home group.
+    /// Before the decision, a participant stopped receiving the coordinator's heartbeats. That participant asked the
+    /// home group to record an abort.
     Abandoned,
     /// The client disconnected before the decision, or asked to abort the transaction if it was still undecided.
     Client,
@@ -313,7 +314,8 @@ pub enum Vote {
     /// Yes. The participant holds the locks and stores the intents until it learns the decision. A repeated prepare
     /// gets the same vote.
     Prepared {
-        /// Version of the writes if the transaction commits: the index of the first successful prepare.
+        /// Version that the writes get if the transaction commits. It is the log index at which this participant first
+        /// prepared the transaction.
         version: Version,
     },
     /// No. The participant stores a transaction marker that rejects later prepares, so this attempt can never commit.
@@ -338,7 +340,7 @@ pub struct CommittedPart {
 }
 
 impl CommittedPart {
-    /// The part of this participant, whose writes have this version.
+    /// Creates an entry for `participant`, where the transaction's writes have `version`.
     #[must_use]
     pub const fn new(participant: Participant, version: Version) -> Self {
         Self { participant, version }
@@ -406,8 +408,9 @@ pub enum Resolved {
     Now,
     /// The transaction was already resolved.
     Before,
-    /// The participant had no record of the transaction. For an abort, it now stores a transaction marker. For a
-    /// commit, it resolved the transaction earlier, and the marker has since expired.
+    /// The participant had no record of the transaction. If the decision is an abort, the participant now stores a
+    /// transaction marker. If it is a commit, the participant must have resolved the transaction earlier, and its
+    /// marker has since expired.
     Nothing,
 }
 
@@ -426,7 +429,8 @@ pub enum TransactionState {
     /// The transaction may still be in flight.
     NotSeen,
     /// The group has no record of the transaction and will never create one, because the transaction is too old. A
-    /// participant that still has it prepared must abort it. A client is told that the outcome has expired.
+    /// participant in which the transaction is still prepared must abort it. A client's lookup reports that the outcome
+    /// has expired.
     Expired,
 }
 
@@ -558,8 +562,8 @@ impl TransactionOperation {
         }
     }
 
-    /// Whether the operation settles transactions that are in doubt. The group serves such operations even with fewer
-    /// than `min_in_sync` replicas in sync.
+    /// Whether the operation helps to finish in-doubt transactions (`Decide`, `Resolve` or `Forget`). The group serves
+    /// such operations even if fewer than `min_in_sync` replicas are in sync.
     #[must_use]
     pub const fn ends_doubt(&self) -> bool {
         matches!(

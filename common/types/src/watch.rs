@@ -1,7 +1,7 @@
 //! Watch requests to one group, and the changes that they return in log order.
 //!
 //! A watch is a cursor over a group's log. The cursor also advances over entries that did not change a selected key. A
-//! watch without changes therefore still knows up to which position nothing happened.
+//! watch that receives no changes therefore still learns up to which log position its keys are unchanged.
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion};
@@ -92,9 +92,9 @@ pub struct Change {
 pub struct WatchPosition {
     /// Position in the log.
     pub cursor: Cursor,
-    /// Last key that the watch has sent while loading the initial state. Empty if it has sent no key yet. `None` if
-    /// loading is complete or was not requested. The watch does not report changes to later keys until it has sent
-    /// their initial state.
+    /// The last key that the watch has sent while loading the initial state. Empty if it has sent no key yet. `None` if
+    /// loading is complete or was not requested. For keys that sort after this key, the watch reports no changes until
+    /// it has sent their initial state.
     pub loading: Option<Bytes>,
 }
 
@@ -123,7 +123,8 @@ impl fmt::Display for NotAToken {
 
 impl std::error::Error for NotAToken {}
 
-/// Formats the token as one word: `w1;map;group=epoch.index[+part][~loading in hexadecimal],...`.
+/// Formats the token without spaces: `w1;<map version>;<group>=<epoch>.<index>[+<part>][~<key>],...`. `<part>` is
+/// [`Cursor::part`]. `<key>` is [`WatchPosition::loading`] in hexadecimal.
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "w1;{};", self.map_version.0)?;

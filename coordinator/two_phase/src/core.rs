@@ -44,7 +44,7 @@ pub(crate) struct Request {
 /// What a request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Of {
-    /// A transaction. All requests for the same attempt share it.
+    /// A transaction. All client requests that commit the same attempt belong to this one transaction.
     Transaction(Key),
     /// A read.
     Read,
@@ -69,7 +69,7 @@ pub(crate) enum PendingCall {
     Read(RequestId, usize),
     /// Looks up an intent's transaction at its home group, for one part of a read.
     Intent(RequestId, usize, TransactionId),
-    /// Resolves an intent that blocked one part of a read, at the group of that part.
+    /// Resolves an intent that blocked one part of a read. The call goes to that part's group.
     Cleared(RequestId, usize),
     /// Looks up a transaction at one group.
     LookUp(RequestId, usize),
@@ -374,8 +374,8 @@ pub(crate) fn unfit() -> RequestError {
     }
 }
 
-/// Stores `error` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` say little, so they do not replace
-/// a stored reason.
+/// Stores `error` in `last` as the latest reason for a retry. `DeadlineExceeded` and `Unknown` are uninformative, so
+/// they are stored only if `last` is empty.
 pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) {
     let says_little = matches!(error, RequestError::Unknown { .. } | RequestError::DeadlineExceeded);
     if last.is_none() || !says_little {
@@ -386,8 +386,7 @@ pub(crate) fn keep_reason(last: &mut Option<RequestError>, error: RequestError) 
 /// Returns whether repeating the call cannot succeed.
 pub(crate) fn is_final(error: &RequestError) -> bool {
     match error {
-        // This error is not expected here: groups report an abort as a vote or a decision. The caller therefore
-        // retries.
+        // This error is unexpected, because groups report an abort as a vote or a decision. Treat it as retryable.
         RequestError::Aborted { .. } => false,
         RequestError::WrongGroup { .. } => true,
         error => error.action() == ErrorAction::FixRequest,

@@ -5,10 +5,9 @@
 //! The cut therefore contains each transaction completely or not at all. If the cut contains a transaction T, it also
 //! contains all transactions that committed before T began.
 //!
-//! **Protocol.** All groups are asked to pause (`Pause`). When the last one has confirmed, all are asked to resume
-//! (`Resume`). Each group then reports whether its pause lasted until this request. If so, the group was still paused
-//! when the last group's pause began. If a pause ended too early or a group does not answer, the attempt fails. Every
-//! attempt has a new id.
+//! **Protocol.** The attempt sends `Pause` to all groups. When all have confirmed, it sends `Resume` to all. Each group
+//! then reports whether it was still paused when `Resume` arrived. If every group was, all pauses overlapped. If a
+//! pause ended too early or a group does not answer, the attempt fails. Every attempt has a new id.
 //!
 //! **Intents.** A group's snapshot contains values and intents. For each intent, the snapshot of the *home group* tells
 //! whether the intent's transaction was committed at the cut (see [`Verdicts::settle`]). The home group keeps a commit
@@ -157,7 +156,8 @@ impl Cutting {
     }
 }
 
-/// Why the rows of a page cannot be determined. The cut is then useless, and a new one is needed.
+/// Why an intent in a [`CutPage`] cannot be resolved: the outcome of its transaction is unknown. The cut is then
+/// useless, and a new one is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unsettled {
     /// The home group is not part of the cut. It had no primary, or its keyspace is newer than the cut.
@@ -168,7 +168,8 @@ pub enum Unsettled {
         /// Home group of the transaction.
         home: Participant,
     },
-    /// The home group has no record of the transaction, which is so old that its commit record may have been deleted.
+    /// The home group has no record of the transaction. The transaction is so old that its commit record may have been
+    /// deleted.
     #[error("group {} no longer has a record of the outcome of transaction {id}", home.group)]
     Expired {
         /// The transaction.
@@ -176,7 +177,7 @@ pub enum Unsettled {
         /// Home group of the transaction.
         home: Participant,
     },
-    /// The home group was not asked, or its answer does not match.
+    /// The verdict is missing: the home group was not asked, or its answer did not cover this transaction.
     #[error("the outcome of transaction {id} was not obtained from group {}", home.group)]
     Unasked {
         /// The transaction.
@@ -193,7 +194,8 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// Returns the lookups that a page needs before [`Self::settle`], with at most `most` transactions each.
+    /// Returns the lookups that fetch the missing verdicts for the intents of `page`. Each lookup asks a home group
+    /// about at most `most` transactions. Run them before [`Self::settle`].
     ///
     /// # Errors
     /// A home group is not part of the cut.
@@ -398,8 +400,8 @@ mod tests {
         assert_eq!(asked, [(1, 5, 1), (2, 9, 2), (2, 9, 1)]);
         let committed = |number: u64| CutVerdict::Committed(Fingerprint(number.into()));
         verdicts.learn(&[transaction(1)], &[committed(1)]);
-        // The verdict for transaction 4 has a different fingerprint, so it concerns another transaction with the same
-        // id.
+        // The verdict for transaction 4 has fingerprint 99, which does not match its intent. The verdict therefore
+        // concerns another transaction with the same id.
         verdicts.learn(
             &[transaction(2), transaction(3), transaction(4)],
             &[committed(2), CutVerdict::NotCommitted, committed(99)],

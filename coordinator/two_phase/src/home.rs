@@ -35,8 +35,8 @@ impl TwoPhase {
         self.call_home(key);
     }
 
-    /// Looks up the home group's record before any abort, because a participant's vote suggests that a decision may
-    /// already exist.
+    /// Looks up the decision in the home group instead of requesting an abort right away. The coordinator calls this
+    /// when a participant's vote suggests that a decision may already exist.
     pub(crate) fn find(&mut self, key: Key, why: Why) {
         self.drop_votes(key);
         self.enter(key, Stage::Finding(why));
@@ -121,7 +121,8 @@ impl TwoPhase {
             return;
         };
         if transaction.evidence == Some(Evidence::Marked) {
-            // The participants already received the abort. Only the home group's answer was outstanding.
+            // A participant voted no, and the abort was already sent to the other participants. The coordinator was
+            // only waiting for this answer from the home group.
             self.enter(key, Stage::Resolving);
             self.end_if_done(key);
             return;
@@ -164,7 +165,8 @@ impl TwoPhase {
             return;
         };
         let home = transaction.plan.home;
-        // This receipt also covers the home group's own writes, because they take effect with the decision.
+        // The decision's receipt also covers the home group's own writes, because those writes take effect with the
+        // decision.
         transaction.receipts.insert(home, receipt);
         let others = parts.iter().map(|part| part.participant);
         let others: std::collections::BTreeSet<_> = others.filter(|participant| *participant != home).collect();
@@ -172,7 +174,8 @@ impl TwoPhase {
         let verdict = Verdict::Commit(transaction.fingerprint());
         transaction.outcome = Some(Outcome::Committed(parts));
         if transaction.answer().is_none() {
-            // Another coordinator collected some of the votes. The response waits for receipts of those parts.
+            // Some participants' receipts are missing, because another coordinator collected their votes. The client's
+            // response waits for their `Resolve` receipts, which takes one more round.
             transaction.rounds += 1;
         }
         self.answer(key);
@@ -197,8 +200,8 @@ impl TwoPhase {
     }
 }
 
-/// Returns the client's outcome after a recorded abort: the error that made this coordinator abort, if any, otherwise
-/// the recorded cause.
+/// Returns the client's outcome once the home group has recorded an abort. If an error made this coordinator request
+/// the abort, the outcome is that error. Otherwise it is the recorded abort cause.
 fn outcome_of_abort(transaction: &Transaction, cause: AbortCause, receipt: Receipt) -> Outcome {
     match &transaction.stage {
         Stage::Aborting { error: Some(error), .. } => Outcome::Rejected(error.clone()),

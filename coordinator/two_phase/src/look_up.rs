@@ -66,8 +66,9 @@ impl LookingUp {
     /// - A commit is definitive, because only the home group records one.
     /// - A participant that has prepared the transaction reports which group is the home group. That home group's
     ///   answer then takes precedence.
-    /// - An error outweighs an abort, because the failed group may be the home group. The abort proves nothing, because
-    ///   any group records an abort on request.
+    /// - An error outweighs an abort, because the group that failed may be the home group and may have a commit record.
+    ///   An abort record alone proves nothing, because a group records an abort on request even if it is not the home
+    ///   group.
     /// - `Invalid` means that the queried group is a participant but not the home group. It has the lowest weight,
     ///   because the home group is queried too.
     fn conclusion(&self) -> Option<Found> {
@@ -76,9 +77,9 @@ impl LookingUp {
             Ok((TransactionState::Promised { .. }, _)) => 6,
             Err(RequestError::Invalid { .. }) => 0,
             Err(_) => 5,
-            // A retryable abort cause outweighs a failed condition. The group that evaluated the condition does not
-            // know whether the reads in other groups were still valid. The home group's record may show that they were
-            // not.
+            // An abort with a retryable cause outweighs an abort for a failed condition. A failed condition counts only
+            // if all reads of the transaction were valid, and the group that evaluated it checked only its own reads.
+            // The home group's record may show that a read in another group was stale.
             Ok((TransactionState::Decided(Decision::Aborted(cause)), _)) if cause.is_worth_a_retry() => 4,
             Ok((TransactionState::Decided(Decision::Aborted(_)), _)) => 3,
             Ok((TransactionState::NotSeen, _)) => 2,

@@ -52,10 +52,9 @@ bugs! {
     ForgetUnresolved,
     /// Reports an abort when the home group answers `Expired`, although it may have deleted a commit record.
     ExpiredIsAborted,
-    /// Ignores the fingerprint, and so takes the commit of another transaction with the same id as this transaction's
-    /// commit.
+    /// Ignores the fingerprint, and so reports a commit when a different transaction with the same id has committed.
     IgnoreFingerprint,
-    /// Treats undecided intents that block a validation as aborted.
+    /// Treats the intents of undecided transactions as aborted when those intents block a read validation.
     UndecidedIsAborted,
     /// Reports a failed condition although a read in another group was stale.
     TrustFailedCondition,

@@ -4,9 +4,9 @@
 //! the first. It asks every group whether the versions are unchanged and the keys carry no intents. If so, all values
 //! were current at the moment when the second round began.
 //!
-//! If the validation finds an intent, the coordinator looks up its transaction at the home group and resolves the
-//! intent. If that transaction is undecided, the coordinator waits. The coordinator then repeats the validation. If a
-//! value has changed, a read starts over, and a commit is aborted.
+//! If the validation finds an intent, the coordinator looks up the intent's transaction at its home group and resolves
+//! the intent. If that transaction is undecided, the coordinator pauses instead. In both cases, it then repeats the
+//! validation. If a value has changed, a read request starts over, and a commit request is aborted.
 
 use crate::contract::{CallId, Ended, Observation, Phase, Plan, PlannedRead, Reply, RequestId};
 use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
@@ -40,15 +40,15 @@ pub(crate) enum Wanted {
     Values { consistent: bool },
     /// Whether the client's earlier reads form one consistent snapshot.
     Validity,
-    /// Whether the transaction's reads were still valid when a condition failed. Only then is the failed condition
-    /// reported as the outcome.
+    /// Whether the transaction's reads were still valid when one of its conditions failed. The client receives the
+    /// failed condition as the outcome only if the reads were valid.
     FailedCondition(Box<FailedCondition>),
 }
 
 /// A failed condition of a transaction that also read in other groups. Those reads are not validated yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedCondition {
-    /// The response if all reads are valid.
+    /// The response for the client if validation finds that all reads are still valid.
     pub(crate) reply: Reply,
     /// Number of groups in the transaction.
     pub(crate) participants: usize,
@@ -97,8 +97,8 @@ impl MultiGroupRead {
         Self::new(plan.id, Wanted::Validity, parts, now)
     }
 
-    /// Validates reads after a condition failed in another group.
-    /// Versions never recur, so a read that is still valid was also valid when the condition failed.
+    /// Creates the validation of a transaction's reads after its condition failed in another group. Versions never
+    /// recur, so a read that is valid now was also valid when the condition failed.
     pub(crate) fn of_failed_condition(
         id: TransactionId,
         failed: FailedCondition,
@@ -461,8 +461,9 @@ impl TwoPhase {
     }
 }
 
-/// Returns the client's result after a condition failed and the reads were checked. If the reads could not be
-/// validated, the result is an abort error. A retry is then safe, because the transaction is certainly aborted.
+/// Returns the client's result after a condition failed and the validation of the reads has ended. If the reads were
+/// stale or could not be validated, the result is an abort error instead of the failed condition. The client can safely
+/// retry, because the transaction is certainly aborted.
 fn end_of_failed_condition(
     id: TransactionId,
     result: Result<Reply, RequestError>,

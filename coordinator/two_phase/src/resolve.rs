@@ -1,7 +1,8 @@
 //! Notifies the participants of a decision, then lets the home group forget the transaction.
 //!
-//! Each call carries many decisions for one group. Several calls per group can be in flight, because a participant
-//! holds its locks until it is notified. At the limit of concurrent calls, decisions are queued for the next call.
+//! Each `Resolve` call carries many decisions for one group. Several calls per group can be in flight, because waiting
+//! for an earlier call would make the participant hold its locks longer. At the limit of concurrent calls, decisions
+//! are queued for the next call.
 
 use crate::contract::{CallId, Observation, Phase};
 use crate::core::{PendingCall, StepResult, TwoPhase};
@@ -27,7 +28,8 @@ pub(crate) struct ResolveQueue {
     pub(crate) resolving: BTreeSet<CallId>,
     /// Set after a failed call: no decision is sent before this time.
     pub(crate) resolve_after: Option<Mono>,
-    /// Transactions to send to this home group in a `Forget`, each with the deadline for retrying that call.
+    /// Transactions queued for a `Forget` call to this home group. Each maps to the time after which the coordinator
+    /// stops retrying its `Forget`.
     pub(crate) forgets: BTreeMap<TransactionId, Mono>,
     pub(crate) forgetting: Option<CallId>,
 }
@@ -137,14 +139,15 @@ impl TwoPhase {
         if transaction.verdict != Some(verdict) || !transaction.unresolved.remove(&by) {
             return;
         }
-        // The receipt of the `Resolve` is newer than the prepare. If the prepare's receipt is missing, this one proves
-        // the participant's writes to the client.
+        // If the coordinator has no receipt of this participant's prepare, use the receipt of the `Resolve`. It is
+        // newer than the prepare, so it also proves the participant's writes to the client.
         transaction.receipts.entry(by).or_insert_with(|| receipt.clone());
         self.answer(key);
         self.end_if_done(key);
     }
 
-    /// Ends a transaction once the home group has decided and all other participants have confirmed.
+    /// Ends a transaction once the home group has decided and all other participants have confirmed that they applied
+    /// the decision.
     pub(crate) fn end_if_done(&mut self, key: Key) {
         let Some(transaction) = self.transactions.get(&key) else {
             return;

@@ -9,14 +9,14 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Identifies a transaction in flight. If a client uses an id twice, the fingerprint distinguishes the two
-/// transactions. The groups decide which one to reject, because this coordinator cannot know whether either has already
-/// committed.
+/// transactions. The coordinator runs both and lets the groups reject one, because it cannot know whether either has
+/// already committed.
 pub(crate) type Key = (TransactionId, Fingerprint);
 
 /// A transaction in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Transaction {
-    /// The plan. The coordinator frees its reads, conditions and writes when vote collection ends.
+    /// The transaction's plan. The coordinator frees the reads, conditions and writes in it when vote collection ends.
     pub(crate) plan: Plan,
     one_group: bool,
     pub(crate) began: Mono,
@@ -41,12 +41,12 @@ pub(crate) struct Transaction {
     /// The decision to send to the participants. `unresolved` lists the participants that have not confirmed it.
     pub(crate) verdict: Option<Verdict>,
     pub(crate) unresolved: BTreeSet<Participant>,
-    /// Whether the home group may forget the transaction after all participants have confirmed.
+    /// Whether to send `Forget` to the home group once all other participants have applied the decision.
     pub(crate) forget: bool,
     /// When the coordinator abandons the transaction and lets its groups finish it.
     pub(crate) leave: Option<Mono>,
-    /// Set once `Observation::Ended` was emitted. Also set if a read validation has taken over the callers and will
-    /// emit it instead.
+    /// Whether `Observation::Ended` was emitted for this transaction. Also set if the waiting requests were handed to a
+    /// read validation, which emits the observation instead.
     pub(crate) ended: bool,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Transaction {
 pub(crate) struct Standing {
     pub(crate) yes: Option<Version>,
     pub(crate) wait: Wait,
-    /// Whether an earlier call had an unknown outcome, so that the participant may have prepared.
+    /// Whether an earlier call for this vote had an unknown outcome. If so, the participant may have prepared.
     pub(crate) unsure: bool,
     /// The latest error.
     pub(crate) last: Option<RequestError>,
@@ -98,8 +98,8 @@ pub(crate) enum Evidence {
     /// The home group has recorded an abort.
     Recorded,
     /// The home group has no record and will never create one, because the transaction is too old (30 s). Participants
-    /// can release their locks. The client is not told "aborted": the transaction may have committed, and the home
-    /// group may have deleted the record since.
+    /// can release their locks. The client is not told "aborted", because an earlier request may have committed the
+    /// attempt and the home group may since have deleted that record.
     PastMaxAge,
     /// The home group has recorded the commit of another transaction with this id.
     OtherCommitted,
@@ -250,7 +250,8 @@ impl Transaction {
             .collect()
     }
 
-    /// Returns whether an error from this participant proves that it has not prepared.
+    /// Returns whether no earlier call to this participant had an unknown outcome. Only in that case does an error from
+    /// the participant prove that it has not prepared.
     pub(crate) fn is_sure(&self, part: usize) -> bool {
         self.votes.get(part).is_some_and(|standing| !standing.unsure)
     }

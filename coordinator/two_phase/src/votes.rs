@@ -32,10 +32,9 @@ impl TwoPhase {
         }
     }
 
-    /// Returns when the collection of votes ends.
-    /// Prepared participants hold locks, so the time is limited to
-    /// [`Options::prepare_max`](crate::Options::prepare_max). A one-group transaction holds no locks, so only the
-    /// client's deadline limits it.
+    /// Returns the time at which vote collection ends. With several groups, collection lasts at most
+    /// [`Options::prepare_max`](crate::Options::prepare_max), because prepared participants hold locks. A one-group
+    /// transaction holds no locks, so only the client's deadline limits it.
     fn votes_until(&self, plan: &Plan, deadline: Mono) -> Mono {
         let half = self.now + deadline.since(self.now) / 2;
         let until = half.max(deadline - self.options.decide_reserve);
@@ -168,8 +167,8 @@ impl TwoPhase {
         let cause = match cause {
             AbortCause::ConditionFailed { group, .. } if !reads.is_empty() => {
                 self.validate_reads(key, cause, &receipt, &reads);
-                // Record `NotPrepared` as the abort cause. A later lookup may return this cause, and it must not report
-                // a failed condition while the reads are unvalidated.
+                // Record `NotPrepared` instead of `ConditionFailed` as the abort cause. A later lookup may return the
+                // recorded cause, and a client must not see a failed condition before the reads are validated.
                 AbortCause::NotPrepared { group }
             }
             cause => cause,
@@ -255,8 +254,8 @@ impl TwoPhase {
         }
     }
 
-    /// Requests a vote again after a pause. After a lock timeout there is no pause, because the request has already
-    /// waited in the group.
+    /// Requests a vote again, after a pause unless `at_once` is set. The caller sets `at_once` after a lock timeout,
+    /// because the request has already waited in the group.
     fn vote_again(&mut self, key: Key, part: usize, at_once: bool) {
         if at_once {
             self.request_vote(key, part);
@@ -290,7 +289,8 @@ impl TwoPhase {
         }
     }
 
-    /// Sends the outcome to all callers once the response is complete.
+    /// Sends the outcome to all waiting client requests. Does nothing while the outcome or a required receipt is
+    /// missing.
     pub(crate) fn answer(&mut self, key: Key) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
@@ -319,7 +319,7 @@ impl TwoPhase {
     }
 
     /// Handles a caller that stopped waiting. When no caller is left, the coordinator aborts the transaction, unless it
-    /// already asked the home group to commit. It then keeps the transaction for
+    /// already asked the home group to commit. In both cases, it keeps tracking the transaction for at most
     /// [`Options::linger`](crate::Options::linger).
     pub(crate) fn caller_left(&mut self, key: Key, request: RequestId, how: Ended) {
         let Some(transaction) = self.transactions.get_mut(&key) else {
@@ -334,8 +334,8 @@ impl TwoPhase {
             return;
         };
         match transaction.stage {
-            // The `Transact` call in flight may still commit this one-group transaction. It holds no locks and has no
-            // participants to notify, so the coordinator just drops it.
+            // The `Transact` call in flight may still commit this one-group transaction. The transaction holds no locks
+            // and has no participants to notify, so the coordinator just stops tracking it.
             Stage::Preparing if transaction.is_of_one_group() => {
                 self.remove(key);
             }

@@ -394,7 +394,7 @@ fn invalid_settings_stop_a_process_with_exit_code_2() {
         assert_eq!(code, Some(2), "{said}");
         assert!(said.contains(named), "the output lacks '{named}': {said}");
     }
-    // An invalid environment variable also stops the process. Here it names a setting of another service.
+    // An invalid environment variable also stops the process. Here the router gets a variable for a shard-node setting.
     let reported = std::process::Command::new(router)
         .env("FULCRUM__SHARD_NODE__NODE", "1")
         .output()

@@ -153,7 +153,8 @@ impl Streams {
     }
 }
 
-/// After a stop request, the processes must report that they are not ready, and still answer earlier requests.
+/// Checks that a router and a coordinator that were told to stop report "not ready", but still answer the requests in
+/// flight.
 async fn answers_requests_in_flight(world: &mut World, mut coordinator: Service, alone: &str, probed: &[String]) {
     let mut alone_client = TransactionsClient::connect(format!("http://{alone}")).await.unwrap();
     let streams = Streams::open(&world.router_address).await;

@@ -1,5 +1,5 @@
-//! etcd is restored from an older snapshot. The cluster keeps its data and its keyspaces, and an operator repairs the
-//! store.
+//! Tests a restore of etcd from an older snapshot. The cluster must keep its data and its keyspaces. An operator then
+//! repairs the metadata store.
 
 use crate::support::{World, probe, until};
 use fulcrum_common::metadata::{Metadata, Op};
@@ -66,8 +66,8 @@ async fn go_on_after_a_snapshot(world: &mut World) -> PathBuf {
     create(world, "late");
     world.ok(&["keyspace", "drop", "dropped", "--yes"]);
     fail_over(world, "2").await;
-    // Wait until the nodes have updated their local copy of the metadata and the record that they use to detect a
-    // rollback. This takes up to 200 ms after a change.
+    // Wait until each node has updated its local copy of the metadata and its rollback detection record. A node does so
+    // within 200 ms of a change.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     snapshot
 }

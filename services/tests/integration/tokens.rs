@@ -1,5 +1,5 @@
-//! Tokens with real processes and a real etcd: operator commands, an outage of etcd, and a search for secrets in stores
-//! and logs.
+//! Tests access tokens with real processes and a real etcd. The tests run operator commands, stop etcd, and check that
+//! no secret appears in stores or logs.
 
 use crate::support::{TIMEOUT, World, until};
 use fulcrum_client::{Client, Config, RequestError, Token};

@@ -256,7 +256,7 @@ async fn a_read(client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// A transaction over two groups. The home group prepares last, and its vote is the commit.
+/// Checks the trace of a transaction over two groups. The home group prepares last, and its prepare is the commit.
 async fn a_transaction(client: &Client, collector: &Collector) -> u128 {
     let commit = client.commit().put("orders", "t", "1").put("stock", "t", "1");
     let (id, done) = in_a_trace(commit.into_future()).await;
@@ -521,7 +521,7 @@ async fn a_command(world: &World, collector: &Collector, endpoint: &str) -> u128
     id
 }
 
-/// Every request is traced while no collector is listening, so the span queue overflows.
+/// Sets the sampling ratio to 1 and starts no collector, so the span queue overflows. Requests must still succeed.
 #[tokio::test]
 async fn requests_succeed_without_a_collector() {
     let _alone = ALONE.lock().await;

@@ -8,7 +8,8 @@
 //! do. An [`Effect::Send`] names the write that must be durable before the message leaves. Tests can therefore check
 //! that no replica acknowledges an entry before it is on disk.
 //!
-//! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. Other protocols will implement the same contract.
+//! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. Other protocols will implement the same
+//! contract.
 
 pub mod contract;
 pub mod ordered;

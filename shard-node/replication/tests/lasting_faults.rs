@@ -1,9 +1,9 @@
-//! Faults that never heal: every combination of up to three faults in a group of three replicas.
+//! Tests faults that are never repaired: every combination of up to three faults in a group of three replicas.
 //!
 //! If some member could lead, the group must accept writes within 10 s and keep accepting them. To lead, a member needs
 //! a working disk and two-way links to `min_in_sync - 1` other members with working disks. In `sync` and `async`, it
-//! must also reach the metadata store. All faults start at once, while all replicas are in sync. Each combination runs
-//! in every mode, with every initial primary, and with and without traffic.
+//! must also reach the metadata store. All faults start at once, while all replicas are in sync. The test runs each
+//! combination in every mode and with each node as initial primary, once with traffic and once without.
 //!
 //! `LASTING_FAULTS="sync n1 idle: n1-x->n2, n2 is dead"` replays one run and prints its trace.
 
@@ -129,8 +129,8 @@ fn healthy(mode: Mode, primary: NodeId) -> World {
     world
 }
 
-/// Injects the faults and runs the group. Returns how many milliseconds later all writes began to succeed. None if the
-/// group did not recover.
+/// Injects the faults and runs the group. Returns the time in milliseconds from the injection until writes succeed
+/// without interruption. None if the group did not recover.
 fn recovery(world: &mut World, faults: &[Fault], idle: bool) -> Option<u64> {
     faults.iter().for_each(|fault| fault.strike(world));
     let start = world.time;
@@ -157,7 +157,7 @@ fn recovery(world: &mut World, faults: &[Fault], idle: bool) -> Option<u64> {
     }
 }
 
-/// Reports each configuration change to the nodes that reach the metadata store.
+/// Sends the current configuration to each node that can reach the metadata store and has not yet received it.
 fn watch(world: &mut World, known: &mut BTreeMap<NodeId, ConfigVersion>) {
     for id in NODES {
         let configuration = world.configuration.clone();

@@ -1,6 +1,6 @@
-//! In a `sync` group of three, one or two disks revert to older copies, and the disk version does not reveal the
-//! reversion. Nodes also crash and restart. Acknowledged entries must survive as long as one member of the in-sync set
-//! returns with its newest disk.
+//! Tests a `sync` group of three in which one or two disks revert to older copies. The disk version does not reveal
+//! these reversions. Nodes also crash and restart. Acknowledged entries must survive as long as one member of the
+//! in-sync set restarts with a disk that has not reverted.
 
 #[allow(dead_code, reason = "this test uses a part of the world")]
 mod world;
@@ -67,8 +67,8 @@ fn run(seed: u64, prepare: impl FnOnce(&mut World)) -> Result<(), String> {
         }
     }
     write(&mut world, &mut rng, 10);
-    // Usually revert only one of the two disks. Always do so if the `intact` node is outside the in-sync set, so that
-    // one member keeps its newest disk.
+    // Usually revert only one of the two copied disks. If the third node (`intact`) is outside the in-sync set, always
+    // revert only one, so that one member keeps its current disk.
     if rng.chance(60) || !world.configuration.is_in_sync(intact) {
         reverted.remove(rng.below(2) as usize);
     }
@@ -105,7 +105,8 @@ fn acknowledged_entries_survive_older_copies_of_disks() {
     );
 }
 
-/// With the planted bug `TrustOldCopy`, some of the same runs lose acknowledged entries or never recover.
+/// Repeats this file's seeded runs with the planted bug `TrustOldCopy`. At least one run must lose acknowledged entries
+/// or fail to recover.
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn the_check_finds_a_replica_that_trusts_an_older_copy() {

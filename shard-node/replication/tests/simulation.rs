@@ -65,7 +65,8 @@ impl Simulation {
         // recovery.
         options.slow.return_after = Duration::from_secs(2);
         if mode.is_voting() && rng.chance(50) {
-            // One entry per message. A replica can then hold inherited entries without the no-op that follows them.
+            // Send one entry per message, so that a replica can receive a new primary's inherited entries without the
+            // no-op that follows them.
             options.append_bytes = 1;
         }
         options.validate().expect("options");
@@ -220,9 +221,9 @@ impl Simulation {
         }
     }
 
-    /// Removes or adds a replica, like placement but with fewer safety checks. Removes a replica only while another
-    /// member of the in-sync set remains. In `sync`, a replica that was outside the set can lose its data before it is
-    /// added again.
+    /// Removes or adds a replica, like placement but with fewer safety checks. Removes a replica only if another member
+    /// of the in-sync set remains. In `sync`, this function may wipe the disk of a removed replica before it adds the
+    /// replica again.
     fn change_replicas(&mut self, id: NodeId) {
         let c = &self.world.configuration;
         let mut changed = c.clone();
@@ -232,7 +233,8 @@ impl Simulation {
             return;
         }
         if !c.replicas.contains(&id) {
-            // Never wipe the disk in `async`, where it can hold the only record of lost entries.
+            // In `async` mode, `loses_disks` is false, because this disk may hold the only record of which entries
+            // were lost.
             if !self.is_member_anywhere(id) && self.loses_disks && self.rng.chance(50) {
                 self.world.wipe(id);
                 self.world.restart(id);
@@ -268,8 +270,8 @@ impl Simulation {
         configurations.all(|c| c.in_sync.len() >= least && c.in_sync.iter().all(is_intact))
     }
 
-    /// Whether the group survives the loss of this disk. In `sync`, another member of the in-sync set must have its data.
-    /// In a voting group, there must be at least three voters, and all must have their data.
+    /// Whether the group survives the loss of this disk. In `sync`, another member of the in-sync set must have its
+    /// data. In a voting group, there must be at least three voters, and all must have their data.
     fn survives_loss_of(&self, id: NodeId) -> bool {
         let w = &self.world;
         let is_intact = |m: &Member| w.nodes[&m.node].durable.data == m.data;
@@ -284,7 +286,7 @@ impl Simulation {
     }
 
     /// Whether a current or future primary could remove a voter, because some known list of replicas omits that voter.
-    /// A group of two voters does not survive the loss of a disk.
+    /// The removal could leave only two voters, and such a group does not survive the loss of a disk.
     fn may_remove_voters(&self) -> bool {
         let w = &self.world;
         let received = w.nodes.values().filter_map(|node| node.record.clone());
@@ -422,8 +424,8 @@ impl Simulation {
     /// Checks the loss certificates of `async` groups. The simulation loses no disks in this mode, so in the end every
     /// certificate must know which entries were lost.
     ///
-    /// Then repeats the check once per disk, ignoring that disk's records. If all certificates still claim to know
-    /// their losses, the remaining disks must have recorded every lost entry.
+    /// Then ignores the records of one disk at a time. Without that disk, either the other disks must list every lost
+    /// acknowledged entry, or at least one certificate must report that it is incomplete.
     fn certificates_are_true(&self) -> Result<(), String> {
         let w = &self.world;
         if !self.was_async() {
@@ -502,7 +504,7 @@ impl Simulation {
 /// the protocol core. The simulation of whole nodes (`tests/mutants.txt`) or a golden script finds them.
 #[cfg(feature = "planted-bugs")]
 const TOO_RARE: [Bug; 15] = [
-    // Even with this bug, a restarted replica waits longer than `grace` before it campaigns.
+    // The simulation misses this bug, because a restarted replica still waits longer than `grace` before it campaigns.
     Bug::ForgetGrace,
     Bug::LeaseIgnoresProposal,
     Bug::AdmitUnreachable,
@@ -609,16 +611,16 @@ const REGRESSIONS: [(u64, Mode); 14] = [
     (53_976, Mode::Paxos),
     (89_932, Mode::Paxos),
     (92_807, Mode::Paxos),
-    // After it received a snapshot from a voter, the election winner alternated forever between fetching entries from
-    // two voters.
+    // This seed found a livelock. After the election winner received a snapshot from a voter, it kept switching between
+    // two voters to fetch entries.
     (50_246, Mode::Paxos),
-    // A replica won a newer epoch while it held an entry of an older epoch, and the loss certificate never became
-    // complete.
+    // In these seeds, a loss certificate never became complete. The cause was a replica that won a newer epoch while it
+    // held an entry of an older epoch.
     (11_259, Mode::Async),
     (20_851, Mode::Async),
     (28_057, Mode::Async),
     (37_535, Mode::Async),
-    // A learner with a small send window counted as slow.
+    // In this seed, the primary wrongly treated a learner as slow because the learner had a small send window.
     (3_108, Mode::Sync),
     // A deposed primary sent a late acknowledgement for an entry that the newer epoch had kept. The bug was in the
     // simulation's check, not in the protocol.

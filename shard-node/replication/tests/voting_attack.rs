@@ -315,8 +315,8 @@ fn a_slow_voter_does_not_fill_the_log_of_the_primary() {
     assert_sound(&slow.world);
 }
 
-/// The first snapshot transfer takes so long that the primary has meanwhile compacted the entries that follow the
-/// snapshot.
+/// The first snapshot transfer to a returning voter is so slow that the primary compacts the entries after the snapshot
+/// in the meantime. The voter must still catch up.
 #[test]
 fn a_returning_voter_catches_up_under_load() {
     let limits = |options: &mut Options| (options.retain_bytes, options.in_flight_bytes) = (200, 2_000);

@@ -147,8 +147,8 @@ async fn errors_keep_their_details_over_the_network() {
     assert!(session.client != 0 && session.issued_at_ms > 1_700_000_000_000);
 }
 
-/// With `min_in_sync` of 2, a partitioned primary cannot acknowledge writes. The client must still get a response
-/// before its deadline.
+/// With `min_in_sync` of 2, a partitioned primary cannot acknowledge writes. The client must still get a response (an
+/// unknown outcome) before its deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordered_write_has_an_unknown_outcome_at_its_deadline() {
     let cluster = Cluster::start(2).await;

@@ -8,7 +8,7 @@ use fulcrum_client::{Certificate, Client, ClusterStatus, Config, ListInDoubt, Pl
 use std::path::Path;
 use std::time::Duration;
 
-/// Time limit for a member to start. Generous, because a slow machine is not a bug.
+/// Time limit for a member to start. The limit is generous, so that a slow machine does not fail the run.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Time limit for administrative requests.

@@ -23,7 +23,7 @@ impl Share {
         self.succeeded += u64::from(succeeded);
     }
 
-    /// Returns the sum of this share and `other`.
+    /// Adds the counts of `other` to the counts of `self`, and returns the result.
     #[must_use]
     pub fn and(self, other: Share) -> Share {
         Share {
@@ -32,7 +32,7 @@ impl Share {
         }
     }
 
-    /// Returns the ratio from 0 to 1. Returns `None` if there were no operations.
+    /// Returns the fraction of operations that succeeded, from 0 to 1. Returns `None` if there were no operations.
     #[must_use]
     pub fn ratio(self) -> Option<f64> {
         (self.all > 0).then(|| self.succeeded as f64 / self.all as f64)
@@ -46,9 +46,9 @@ pub struct Availability {
     pub hit_reads: Share,
     /// Writes to groups whose primary had a fault.
     pub hit_writes: Share,
-    /// Reads of the other groups.
+    /// Reads of groups whose primary had no fault.
     pub other_reads: Share,
-    /// Writes to the other groups.
+    /// Writes to groups whose primary had no fault.
     pub other_writes: Share,
 }
 
@@ -167,7 +167,7 @@ struct Pause {
     group: GroupId,
 }
 
-/// Returns the longest pause among all groups that clients wrote to.
+/// Returns the longest interval in which a group acknowledged no write. Considers only groups that clients wrote to.
 fn longest_pause(samples: &[Sample], from: u64, to: u64) -> Pause {
     let mut acks: BTreeMap<GroupId, Vec<u64>> = BTreeMap::new();
     for sample in samples.iter().filter(|sample| sample.kind == OperationKind::Write) {

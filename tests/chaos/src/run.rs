@@ -24,7 +24,7 @@ const CLIENTS: u64 = 8;
 const TRANSFERS: u64 = 4;
 const STATEMENTS: u64 = 2;
 const APPENDERS: u64 = 3;
-/// First client number for the clients that connect only to the first router. All other clients have lower numbers.
+/// Clients that connect only to the first router are numbered from this value up. All other clients have lower numbers.
 const FIRST_ROUTER_CLIENTS: u64 = 100;
 /// Minimum number of operations per run. The load continues until it reaches this number, because a short history
 /// proves little.
@@ -296,8 +296,8 @@ impl LoadClients {
         Ok(load)
     }
 
-    /// Adds clients that use only the first router. The other clients switch away from a router that does not answer in
-    /// time, so they rarely receive its errors.
+    /// Adds clients that use only the first router, so that they receive its errors. Regular clients rarely do, because
+    /// they switch to another router when a router does not answer in time.
     async fn add_clients_of_first_router(
         &mut self,
         cluster: &Cluster,
@@ -456,7 +456,7 @@ async fn judge_all(
     Ok(all)
 }
 
-/// Returns the groups of a keyspace whose primary has lost its disk.
+/// Returns the groups of keyspace `name` in which the primary has lost its disk.
 fn gone(injected: &[InjectedFault], whole: &HealthyCluster, name: &str) -> BTreeSet<GroupId> {
     let ours = whole.status.groups.iter().filter(|group| group.keyspace == name);
     let ours: BTreeSet<GroupId> = ours.map(|group| group.id).collect();
@@ -492,7 +492,7 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
     let mut missed = Vec::new();
     if measured.operations < OPERATIONS {
         missed.push(format!(
-            "only {} operations, {OPERATIONS} are required",
+            "the run had only {} operations, but at least {OPERATIONS} are required",
             measured.operations
         ));
     }
@@ -502,7 +502,10 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
         missed.extend(missed_first_ack(measured, bar));
     }
     if let Some(code) = bars.error.filter(|code| !measured.failures.contains_key(*code)) {
-        missed.push(format!("no request failed with {code}, but: {:?}", measured.failures));
+        missed.push(format!(
+            "no request failed with {code}; errors: {:?}",
+            measured.failures
+        ));
     }
     if let Some(bar) = bars.pause.filter(|bar| measured.longest_pause_ms > millis(*bar)) {
         missed.push(format!(

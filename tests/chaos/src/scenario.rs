@@ -47,10 +47,11 @@ pub struct Requirements {
     pub no_failure: bool,
     /// Whether all groups must keep their primary.
     pub no_failover: bool,
-    /// Code of an error that at least one client must receive. The run then has additional clients that use only the
-    /// first router.
+    /// Code of an error that at least one client must receive. If it is set, the run adds clients that use only the
+    /// first router to the regular clients.
     pub error: Option<&'static str>,
-    /// Whether `raft` groups must stay without a primary until the fault ends. `first_ack` then applies only to `paxos`.
+    /// Whether `raft` groups must stay without a primary until the fault ends. If true, the `first_ack` limit applies
+    /// only to `paxos`.
     pub stalls_raft: bool,
 }
 

@@ -9,8 +9,8 @@ use fulcrum_cli::workload::Rng;
 use std::time::Duration;
 
 const FIRST_AT: u64 = 800;
-/// Length of the final period of a schedule in which no new fault starts, in milliseconds. It lets the load cover the
-/// recovery too.
+/// Length of the final period of a schedule, in milliseconds. No new fault starts in this period, so that the load also
+/// runs while the cluster recovers.
 const CALM: u64 = 3_000;
 
 /// Creates a schedule for a load of this duration.

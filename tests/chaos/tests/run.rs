@@ -41,7 +41,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
     let read = std::fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}\n{said}", file.display()));
     let series: Series = serde_json::from_slice(&read).unwrap();
     let run = &series.runs[0];
-    // This test does not check the speed, because other tests run at the same time.
+    // This test does not check the scenario's time limits, because other tests run at the same time.
     assert_eq!(run.invalid, None, "{said}");
     assert_eq!(run.violations(), 0, "{said}");
     assert!(run.measured.operations >= 5_000, "{said}");

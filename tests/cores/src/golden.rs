@@ -69,8 +69,8 @@ impl Stories {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     }
 
-    /// Runs all scripts against a core with a planted bug. Returns the names of the scripts that detect the bug, by
-    /// different output or by a panic.
+    /// Runs all scripts against a core with a planted bug. Returns the names of the scripts that detect the bug: their
+    /// output differs from the expected output, or they panic.
     pub fn changed_by<S: Script>(&self, script: impl Fn() -> S) -> Vec<&str> {
         let differs = |path: &&PathBuf| {
             let expected = read(path);

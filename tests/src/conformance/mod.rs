@@ -1,8 +1,9 @@
 //! Conformance suite: a matrix of replication modes and properties.
 //!
-//! If a mode promises a property, simulation runs with many seeds check the property ([`properties`]). Otherwise, a
-//! scenario demonstrates the anomaly ([`scenarios`]). The suite fails if the scenario does not produce that anomaly,
-//! because the documented limitation is then unconfirmed. `docs/conformance.md` explains the [`matrix`].
+//! If a mode promises a property, the suite checks the property by running the simulation with many seeds
+//! ([`properties`]). Otherwise, a scenario demonstrates the anomaly ([`scenarios`]). The suite fails if the scenario
+//! does not produce that anomaly, because the documented limitation would be unconfirmed. `docs/conformance.md`
+//! explains the [`matrix`].
 //!
 //! `cargo xtask conformance` runs the suite.
 

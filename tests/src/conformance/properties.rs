@@ -224,8 +224,8 @@ impl Simulation {
         results
     }
 
-    /// Returns the matrix cell for the property that `checks` verify. A simulation failure that belongs to no property
-    /// counts against every property, because it ended the run before the other checks ran.
+    /// Returns the matrix cell for the property that `checks` verify. If a run fails a check that belongs to no
+    /// property, every property counts as failed. The reason is that the run ended before the remaining checks ran.
     fn cell(&self, checks: &[&str]) -> Cell {
         fn is_of(checks: &[&str], failure: &RunFailure) -> bool {
             checks.iter().any(|check| failure.property.starts_with(*check))

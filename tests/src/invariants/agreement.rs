@@ -1,7 +1,7 @@
 //! All replicas of a `sync` group have the same committed entries (log matching).
 //!
-//! The check reads the disks after a crash and at the end. In `async` groups, a failover can replace committed entries.
-//! There, the loss certificates are checked instead.
+//! The check reads the disks after a crash and at the end of the run. It does not apply to `async` groups, where a
+//! failover can replace committed entries. For those groups, the loss certificates are checked instead.
 
 use crate::sim::inspect::Inspection;
 use fulcrum_types::{Epoch, GroupId, Index, NodeId};

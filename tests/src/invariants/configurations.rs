@@ -3,8 +3,8 @@
 //! The check runs for each successful compare-and-swap at the metadata store. Epochs never decrease. Within an epoch,
 //! only the primary changes the in-sync set. A new primary comes from the in-sync set, and a promotion adds no members.
 //!
-//! Groups in `raft` and `paxos` only store copies of their configurations. A stored copy is never replaced by an older
-//! one.
+//! Groups in `raft` and `paxos` change their own configurations, and the metadata store holds only a copy. A stored
+//! copy is never replaced by an older one.
 
 use crate::sim::metadata::Change;
 use fulcrum_types::GroupConfiguration;

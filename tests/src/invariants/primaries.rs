@@ -1,4 +1,4 @@
-//! An epoch has one primary, in one incarnation of its process.
+//! Invariant: each epoch has at most one primary. A restarted process counts as a different primary.
 //!
 //! The durable epoch and configuration version of a replica never decrease, also across restarts.
 

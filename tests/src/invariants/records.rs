@@ -1,4 +1,4 @@
-//! The groups' records of transactions agree. See `docs/transactions.md`.
+//! Invariant: all groups record the same outcome for a transaction. See `docs/transactions.md`.
 //!
 //! If one group has committed a transaction, no other group has aborted it. A record never changes its verdict, and
 //! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that
@@ -80,8 +80,9 @@ impl Records {
         if !known.verdicts.get(&group).is_some_and(commits) {
             return Ok(());
         }
-        // A participant deletes its transaction record after 30 s, so the checker may never see its verdict. Such a
-        // participant counts as resolved if it had the transaction prepared earlier and no longer does.
+        // A participant deletes its transaction record after 30 s, so the checker may never see the participant's
+        // verdict. Such a participant counts as resolved if it listed the transaction as prepared earlier and no longer
+        // lists it.
         let holds = |other: &GroupId| {
             self.newest
                 .get(other)

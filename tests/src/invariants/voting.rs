@@ -66,8 +66,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Checks the status of a replica after an iteration of its event loop. If the configuration is new, returns the
-    /// event that created it: an election or a change of voters.
+    /// Checks the status of a replica after an iteration of its event loop. If the status shows a configuration not
+    /// seen before, returns the event that created the configuration: an election or a change of voters.
     ///
     /// # Errors
     /// The rule that the group breaks.

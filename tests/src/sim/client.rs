@@ -25,7 +25,7 @@ pub struct Process {
     pub id: ClientId,
     /// The time at which a server issued the client id, in wall-clock milliseconds.
     pub issued_at_ms: u64,
-    /// Offset by which the issue time of new client ids is ahead of true time.
+    /// How far the issue time of new client ids is ahead of true time, in milliseconds.
     pub ids_ahead_ms: u64,
     /// Whether the process sends idempotency keys.
     pub careful: bool,
@@ -262,8 +262,9 @@ impl Lane {
             let new = ValueId::of(&value);
             (Mutation::Put { value, ttl: None }, Some(new))
         };
-        // Clients without idempotency keys make only unconditional writes. The outcome of a conditional write could
-        // stay unknown, and the checker cannot decide histories with many such writes.
+        // Clients without idempotency keys make only unconditional writes. Such a client cannot retry after a timeout,
+        // so the outcome of a write may stay unknown. The checker cannot decide histories that have many conditional
+        // writes with unknown outcomes.
         let (condition, call) = match new {
             Some(new) if !careful => (Condition::None, Call::Put(new)),
             new => self.conditional(&key, new),

@@ -140,9 +140,9 @@ impl World {
         text
     }
 
-    /// Returns whether the node's disk may be lost without losing acknowledged writes. In each of its groups, another
-    /// in-sync replica must have the data that the configuration lists. Voting groups have a stricter condition, see
-    /// [`World::survives_loss_of_a_voter`].
+    /// Returns whether the node can lose its disk without losing acknowledged writes. In each of the node's groups,
+    /// another in-sync replica must still have the data id that the configuration lists for that replica. Voting groups
+    /// have a stricter condition, see [`World::survives_loss_of_a_voter`].
     pub(super) fn may_be_wiped(&self, node: NodeId) -> bool {
         self.groups_on(node).into_iter().all(|group| {
             if self.plan.mode_of(group).is_voting() {
@@ -168,7 +168,8 @@ impl World {
         known.all(|voters| voters.len() >= 3 && voters.iter().all(|m| self.is_intact(group, m)))
     }
 
-    /// Returns whether a member certainly has the data that the configuration lists.
+    /// Returns whether an in-sync member certainly still has its data. Its disk must have the data id that the
+    /// configuration lists, and must not have been rolled back.
     fn is_intact(&self, group: GroupId, member: &Member) -> bool {
         let is_reverted = self.hosts[&member.node].reverted.contains(&member.data);
         self.is_sure(member.node) && !is_reverted && self.data_on_disk(group, member.node) == Some(member.data)
@@ -183,7 +184,8 @@ impl World {
     }
 
     /// Crashes a machine and wipes its disk. The machine restarts with an empty disk or an older copy. Its in-flight
-    /// requests to the metadata store are dropped, because they could remove the only replicas that have the data.
+    /// requests to the metadata store are dropped, because such a request could remove the last replicas that have the
+    /// data from the in-sync set.
     pub fn wipe_now(&mut self, node: NodeId, lasts: Time) {
         self.note_crash_points(node);
         let now = self.now;
@@ -216,7 +218,7 @@ impl World {
         groups.map(|g| g.group).collect()
     }
 
-    /// Checks the entries that a disk marks as committed after a crash.
+    /// Checks a node's disk after a crash. Examines the entries that the disk marks as committed.
     pub(super) fn check_disk(&mut self, node: NodeId) {
         for group in self.groups_on(node) {
             let verdict = match Inspection::of(&self.hosts[&node].disk, group, self.plan.limits()) {
@@ -241,8 +243,8 @@ impl World {
 }
 
 impl Host {
-    /// Returns whether the node lost its disk during or after incarnation `boot`. That incarnation's requests to the
-    /// metadata store must then be dropped.
+    /// Returns whether the node lost its disk during or after incarnation `boot`. If so, the simulation must drop that
+    /// incarnation's requests to the metadata store.
     #[must_use]
     pub fn is_void(&self, boot: fulcrum_types::BootId) -> bool {
         self.wiped_in.is_some_and(|last| boot <= last)

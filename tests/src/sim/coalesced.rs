@@ -2,8 +2,8 @@
 //!
 //! A real router combines only the writes of one client. The simulation combines writes from different clients, which
 //! is a harder test for the node. If the node rejects the coalesced request, the simulation resends the writes
-//! separately in the same cases as a router. Only some seeds enable coalescing, so that the regression seeds still
-//! reproduce their bugs.
+//! separately whenever a real router would. Only some seeds enable coalescing. The regression seeds in `seeds.txt` do
+//! not, because coalescing would change their runs, and they might no longer reproduce their bugs.
 
 use super::host::Caller;
 use super::time::MS;

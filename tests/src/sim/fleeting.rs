@@ -14,8 +14,8 @@ use std::time::Duration;
 
 const PREFIX: &str = "fleeting ";
 const TIME_TO_LIVE: Duration = Duration::from_millis(200);
-/// Time in which a value must expire after its write was acknowledged. Clocks run at different rates, and replicas
-/// learn of the expiry one heartbeat later.
+/// Time limit for a value to expire, counted from the acknowledgement of its write. The limit allows for clocks that
+/// run at different rates, and for replicas that learn of the expiry one heartbeat late.
 const GONE_WITHIN: Time = 3 * SEC;
 const PROPERTY: &str = "time to live (expiry without writes)";
 

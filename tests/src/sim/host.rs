@@ -12,7 +12,7 @@ use fulcrum_types::{BootId, DataId, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Identifies the caller and the attempt that wait for the response to a request.
+/// Identifies who is waiting for the response to a request, and which attempt the request belongs to.
 #[derive(Clone, Copy, Debug)]
 pub enum Caller {
     /// The caller is a client session or a watch.
@@ -28,8 +28,8 @@ pub enum Caller {
     Coalesced(u64),
 }
 
-/// Identifies one request attempt of a client session (a lane) or a watch. Both share one index range, in which the
-/// watches follow the sessions.
+/// Identifies one attempt of a request from a client session (a lane) or from a watch. Sessions are numbered from 0.
+/// Watches are numbered after the last session.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneAttempt {
     /// Index of the client session or watch.
@@ -46,7 +46,7 @@ pub struct Host {
     pub clock: NodeClock,
     /// The machine's disk.
     pub disk: MemoryDisk,
-    /// An older copy of the disk, with the disk version that the metadata store had at that time.
+    /// An older copy of the disk, and the node's disk version in the metadata store when the copy was taken.
     pub copy: Option<(MemoryDisk, u64)>,
     /// The disk version in the metadata store.
     pub disk_version: u64,
@@ -70,13 +70,13 @@ pub struct Host {
     pub paused_until: Time,
     /// The time until which the disk is stalled.
     pub stalled_until: Time,
-    /// Factor by which syncs are slower.
+    /// Factor by which a slow-disk fault multiplies the duration of each sync.
     pub slow: u64,
     /// The batch that the disk is writing, and the start time of the write.
     pub at_disk: Option<(BatchId, Time)>,
     /// When the machine last lost power.
     pub off_at: Option<Time>,
-    /// The most recent incarnation of the node that lost its disk.
+    /// The incarnation of the node during which the disk was most recently lost.
     pub wiped_in: Option<BootId>,
     /// The callers of the requests in flight.
     pub callers: BTreeMap<RequestId, Caller>,
@@ -170,8 +170,8 @@ impl Host {
     /// instead, provided that the node can detect the rollback from the disk version.
     pub fn lose_disk(&mut self, at: Time) {
         let version = self.disk_version;
-        // Use the copy only if it is detectably old. Its disk version may be one higher than `recorded`, the metadata
-        // store's version when the copy was taken.
+        // Use the copy only if the node can detect that it is outdated. `recorded` is the metadata store's disk version
+        // when the copy was taken. The version on the copy may be one higher than `recorded`.
         let older = self
             .copy
             .take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));

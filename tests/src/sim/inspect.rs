@@ -20,7 +20,7 @@ pub struct Inspection {
     pub base: LogBase,
     /// The log.
     pub log: Vec<Entry>,
-    /// Entries that loss certificates on this disk list as lost, with the epoch that replaced them.
+    /// Entries that loss certificates on this disk list as lost. Each entry is paired with the epoch that replaced it.
     pub diverged: Vec<(Epoch, LogPosition)>,
     checksum: u64,
 }

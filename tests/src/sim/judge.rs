@@ -33,7 +33,8 @@ pub struct Evidence<'a> {
     pub wiped: BTreeSet<GroupId>,
 }
 
-/// Runs all checkers. Returns the number of acknowledged writes that were lost and certified.
+/// Runs all checkers. Returns the number of acknowledged writes that were lost. Loss certificates list all of these
+/// writes.
 ///
 /// # Errors
 /// The first violation.
@@ -118,8 +119,8 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     let mut certificates = Certificates::default();
     for ((group, _), disk) in disks {
         for (taken_by, at) in &disk.diverged {
-            // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch too. The entry
-            // may then still be in the surviving log, and does not count as lost.
+            // Epoch `taken_by` replaced this entry, but a later failover may have discarded that epoch. The entry does
+            // not count as lost if that epoch was discarded and the entry is in the surviving log.
             let final_word = logs.get(group).is_some_and(|log| log.starts.contains_key(taken_by));
             let survived = logs.get(group).is_some_and(|log| log.contains(*at));
             if final_word || !survived {
@@ -142,9 +143,9 @@ fn lost_writes(evidence: &Evidence, logs: &BTreeMap<GroupId, SurvivingLog>) -> R
     Ok(report.lost.len() as u64)
 }
 
-/// Returns whether the read that violated its staleness bound was served from a log position that survived all
-/// failovers. In `async`, a failover can discard the history that a replica served the read from. A write missing from
-/// such a discarded history does not violate the bound.
+/// Returns whether the read in a reported staleness violation was served from a log position that survived all
+/// failovers. In `async`, a failover can discard the log that a replica served the read from. A read from such a
+/// discarded log may miss a write without violating its staleness bound.
 fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, SurvivingLog>) -> bool {
     let read = violation
         .operations

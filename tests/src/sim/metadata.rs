@@ -1,6 +1,6 @@
-//! The simulated metadata store: one linearizable copy of each group's configuration.
-//! The connection to it can lose a request or its response. A request can also take effect long after the node received
-//! "unknown".
+//! The simulated metadata store: one linearizable copy of each group's configuration. The connection to the store can
+//! lose a request or its response. A request can also take effect long after the node has timed out with an unknown
+//! outcome.
 
 use super::rng::Rng;
 use super::time::{MS, Time};

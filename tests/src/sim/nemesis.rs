@@ -79,7 +79,8 @@ impl World {
     }
 
     fn crash(&mut self, node: NodeId, lasts: Time) {
-        // If not every write is synced, a crash can be as harmful as a lost disk.
+        // If not every write is synced, a crash can lose acknowledged writes. In that case, crash the node only if its
+        // groups could tolerate the loss of its disk.
         let may = self.plan.fsync == Fsync::Always || self.may_be_wiped(node);
         if self.hosts[&node].node.is_none() || !may {
             return;
@@ -345,8 +346,8 @@ impl World {
         });
     }
 
-    /// Returns how long an outage of the metadata store lasts. If no group needs the store any more, half of the
-    /// outages last until all faults end.
+    /// Returns how long an outage of the metadata store lasts. A voting group with a primary does not need the store.
+    /// If no group needs the store, half of the outages last until all faults end.
     fn outage_span(&mut self, lasts: Time) -> Time {
         let needs_store =
             |group| !self.plan.mode_of(group).is_voting() || self.newest_configuration(group).primary.is_none();

@@ -124,7 +124,7 @@ impl Network {
         self.partitions.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
-    /// Determines what happens to a message.
+    /// Decides whether a message is delivered, lost or duplicated, and when it arrives.
     pub fn send(&mut self, now: Time, from: Endpoint, to: Endpoint) -> Delivery {
         if self.is_partitioned(from, to) {
             return Delivery::Partitioned;

@@ -261,7 +261,8 @@ impl World {
         }
     }
 
-    /// Returns the disk of a node that a receipt names. Returns `None` if the disk may legitimately lack the entry.
+    /// Returns the disk of `node`, so that the caller can check that it holds the write that `receipt` acknowledges.
+    /// Returns `None` if the disk may legitimately lack that write, for example because the disk was wiped.
     fn witness(&self, receipt: &Receipt, node: NodeId) -> Option<&MemoryDisk> {
         let host = self.hosts.get(&node).filter(|h| h.wiped_in.is_none())?;
         // In `async`, a later primary may have discarded the entry.
@@ -410,7 +411,8 @@ impl World {
         self.plan_sync(node);
     }
 
-    /// Records the state of a node that is about to crash.
+    /// Records in the run's statistics what a node is doing just before it crashes, such as syncing its disk or
+    /// sending a snapshot.
     pub(super) fn note_crash_points(&mut self, node: NodeId) {
         let host = &self.hosts[&node];
         let Some(running) = &host.node else {

@@ -1,7 +1,7 @@
 //! The plan of a run. The seed determines topology, limits, timing, load and possible faults before the first event.
 //!
-//! Each seed enables a random subset of the faults ("swarm testing", Groce et al. 2012). Runs with fewer kinds of
-//! faults reach states that runs with all kinds do not reach.
+//! Each seed enables a random subset of the faults ("swarm testing", Groce et al. 2012). A run with only a few kinds of
+//! faults can reach states that a run with all kinds would miss.
 
 use super::faults::Fault;
 use super::metadata::MetadataQuality;
@@ -37,7 +37,7 @@ pub enum Profile {
     Crash,
     /// Faults of the metadata store.
     Metadata,
-    /// Planned hand-overs, and partitions right after them.
+    /// Planned transfers of the primary role, each of which can be followed immediately by a partition.
     HandOver,
     /// Clock rates that differ by more than the drift limit. Guarantees that depend on leases are not checked.
     BeyondBound,
@@ -74,7 +74,7 @@ impl FromStr for Profile {
     }
 }
 
-/// Settings that the caller can fix. The seed determines the rest.
+/// Settings that the caller can choose. The seed determines the rest.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlanOptions {
     /// The replication mode. With transactions, the mode of the first keyspace.
@@ -157,18 +157,18 @@ pub struct Plan {
     pub map: Arc<ClusterMap>,
     /// The groups.
     pub groups: Vec<GroupPlan>,
-    /// Options of every replica. The node sets its own group and node id.
+    /// Options that all replicas share. Each node fills in the group id and node id of its replicas.
     pub options: Options,
     /// Interval between ticks.
     pub tick: Time,
     /// Maximum deviation of a clock's rate, in parts per million.
     pub rate_ppm: u64,
-    /// Nodes whose wall clocks can jump by hours. These nodes are a minority in each group, because a group would
-    /// accept a wrong time from a majority.
+    /// Nodes whose wall clocks can jump by hours. These nodes are a minority in each group, because a group would adopt
+    /// a wrong time if a majority of its replicas showed that time.
     pub odd_clocks: Vec<NodeId>,
-    /// Whether all wall clocks jump together by hours. The clocks are corrected when all faults end. Client ids then
-    /// take their issue time from the groups' replicated time, as with real servers. Only tests enable this option, so
-    /// that existing seeds produce the same runs.
+    /// Whether all wall clocks jump together by hours. The clocks are corrected when all faults end. With this option,
+    /// client ids take their issue time from the groups' replicated time, as with real servers. Only tests enable this
+    /// option, so that existing seeds produce the same runs.
     pub clock_steps: bool,
     /// Quality of the network in the safety phase.
     pub quality: Quality,
@@ -235,8 +235,8 @@ impl Plan {
         let keyspace = keyspace(&mut rng, beyond, factor, fsync, &options);
         let map = Arc::new(cluster_map(&nodes, keyspace));
         let groups = groups(&map, KeyspaceId(1), rng.range(1, 6) as usize);
-        // One clock can be fast and another slow, each by half of the drift limit. At exactly 50 %, their relative rate
-        // would slightly exceed the limit, so use 49 %.
+        // Each clock may deviate by about half of the drift limit, because one clock can be fast while another is slow.
+        // Use 49 %: at exactly 50 %, the two rates would differ by slightly more than the limit.
         let within = u64::from(options.drift_ppm) * 49 / 100;
         let heartbeat = options.heartbeat.as_nanos() as Time;
         Plan {
@@ -252,13 +252,13 @@ impl Plan {
             manners: manners(&mut rng, profile, heartbeat),
             disk: disk(&mut rng),
             load: load(&mut rng, &options),
-            // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still
-            // reproduce their bugs.
+            // Enable coalescing based on the seed number. No regression seed in `seeds.txt` enables it, so those seeds
+            // still reproduce their bugs.
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
             faults: faults(&mut rng, profile),
-            // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still
-            // reproduce their bugs.
+            // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
+            // still reproduce their bugs.
             drains: seed % 11 == 6 && profile != Profile::Calm,
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
@@ -336,10 +336,11 @@ fn cluster_map(nodes: &[NodeId], keyspace: KeyspaceOptions) -> ClusterMap {
 }
 
 fn keyspace(rng: &mut Rng, beyond: bool, factor: usize, fsync: Fsync, options: &Options) -> KeyspaceOptions {
-    // Replicated time depends on clocks. If the clock rates exceed the drift limit, replicated time can run ahead by
-    // seconds.
+    // If the clock rates exceed the drift limit, replicated time can run ahead by seconds. In that case, keep
+    // idempotency records for at least 60 s, so that they do not expire too early.
     let least = Duration::from_secs(if beyond { 60 } else { 0 });
-    // In keyspaces with transactions, a version must not be reused during the lifetime of a transaction.
+    // In modes that support transactions, keep tombstones for at least twice the maximum transaction age. A key's
+    // version must not be reused during the lifetime of a transaction.
     let shortest = match options.mode.may_lose_writes() {
         true => Duration::ZERO,
         false => 2 * MAX_TRANSACTION_AGE,

@@ -34,7 +34,7 @@ pub struct SeedReport {
     pub simulated: Time,
     /// Acknowledged writes that were lost. Loss certificates list all of them.
     pub lost: u64,
-    /// The trace hash and counts.
+    /// A hash of the run's events, and counts of the faults and rare situations that occurred.
     pub record: RunRecord,
 }
 
@@ -123,7 +123,7 @@ fn play(world: &mut World) -> u64 {
 }
 
 /// Ends all faults, waits for the recovery and runs the checkers. Returns the number of acknowledged writes that were
-/// lost and certified.
+/// lost. Loss certificates list all of these writes.
 pub fn finish(world: &mut World) -> u64 {
     world.heal();
     world.fail_over_without_store();
@@ -133,8 +133,9 @@ pub fn finish(world: &mut World) -> u64 {
     world.wait("progress (replicas in sync)", due, World::is_settled);
     world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy));
     world.write_all(due);
-    // Wait until all replicas have applied all entries before the final reads. A client whose history was lost starts a
-    // new session, which any replica may serve, even one that lags.
+    // Wait until all replicas have applied all entries, or a final read could return an old value. Sessions do not
+    // prevent that: a client starts a new session if a failover lost writes that it had seen, and even a lagging
+    // replica may serve a new session.
     world.wait("progress (all applied)", due, World::is_quiet);
     let finals = world.read_all(due);
     fleeting::values_go(world, due);
@@ -179,7 +180,8 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
 
 impl World {
     /// Runs with client load until a condition holds, for at most half of the recovery time limit. The other half is
-    /// reserved for running without load, because a replica with a very small lag limit may never catch up under load.
+    /// reserved for running without load. Under load, a replica may never catch up if the allowed replication lag is
+    /// very small.
     pub(super) fn run_under_load(&mut self, holds: impl Fn(&World) -> bool) {
         let half = self.now + self.plan.healing / 2;
         while self.now < half && self.failure.is_none() && !holds(self) {

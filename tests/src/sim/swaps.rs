@@ -124,7 +124,7 @@ impl World {
         });
     }
 
-    /// Sends the watch events of a change, each with its own delay.
+    /// Sends a changed configuration to each replica of the group as a watch event. Each event has its own delay.
     fn announce(&mut self, group: GroupId, configuration: &GroupConfiguration) {
         for node in configuration.replicas.clone() {
             let boot = self.hosts[&node].boot;

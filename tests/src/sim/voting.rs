@@ -39,8 +39,8 @@ impl World {
             return;
         }
         let mut others = self.plan.nodes.iter().copied().filter(|node| *node != new);
-        // A node that was paused can finish becoming primary after a later epoch has already begun. The later epoch's
-        // primary may then hold a lease. That is not a violation as long as `new` holds none.
+        // A node that was paused can finish becoming primary after a later epoch has already begun. The primary of that
+        // later epoch may already hold a lease. Its lease is not a violation, provided that `new` holds no lease.
         let is_successor = |node: NodeId| {
             self.status(group, node).is_some_and(|status| status.epoch > epoch) && !self.has_lease(group, new)
         };

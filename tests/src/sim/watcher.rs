@@ -193,8 +193,8 @@ impl Watcher {
         }
     }
 
-    /// Checks that the watch received every acknowledged write that survived, with the write's version. A retry can be
-    /// acknowledged at a later position in the log.
+    /// Checks that the watch received every acknowledged write that survived. The check looks up each write by its
+    /// version, because the acknowledgement of a retry can name a later log position.
     fn nothing_missing(&self, evidence: &Evidence, log: &SurvivingLog) -> Result<(), String> {
         let reported: BTreeSet<(Index, &Bytes)> = self.reported.iter().map(|c| (c.position.index, &c.key)).collect();
         for operation in evidence.history.operations() {

@@ -103,8 +103,8 @@ async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
     let ledger = writer.finish().await;
     assert!(ledger.errors.is_empty(), "{:?}", ledger.errors);
 
-    // The next lines stop the metadata store and crash a primary. Only a group that has really changed to `raft` can
-    // then fail over.
+    // Stop the metadata store and crash a primary. Without the store, the group can fail over only if it has really
+    // changed to `raft`.
     let groups = world.client.admin().status(Some("cache")).await.unwrap().groups;
     world.cluster.stop_metadata();
     assert!(world.cluster.crash_node(groups[0].primary.unwrap()).await);

@@ -144,7 +144,8 @@ async fn a_planned_hand_over_reports_no_losses() {
     }
     admin.promote(group, None).await.unwrap();
     client.keyspace("events").put("k", "2").await.unwrap();
-    // The old primary records that it lost nothing as soon as it learns of the new epoch.
+    // As soon as the old primary learns of the new epoch, it records that it lost nothing. Poll for a second to check
+    // that the report never shows a loss certificate.
     for _ in 0..20 {
         let report = admin.failover_report(None, true).await.unwrap();
         assert_eq!(report.certificates, []);

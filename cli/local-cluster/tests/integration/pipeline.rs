@@ -79,7 +79,7 @@ fn error_of(answer: &Answer) -> RequestError {
     error_from_wire((**error).clone())
 }
 
-/// Returns the sum of a metric's series for gets.
+/// Returns the sum of all series of metric `name` that have the label `operation="get"`.
 fn count(metrics: &str, name: &str) -> u64 {
     let of_gets = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"get\"");
     let lines = metrics.lines().filter(of_gets);
@@ -239,7 +239,7 @@ fn version(answer: &Answer) -> u64 {
     }
 }
 
-/// Returns the sum of a metric's series for writes.
+/// Returns the sum of all series of metric `name` that have the label `operation="write"`.
 fn count_writes(metrics: &str, name: &str) -> u64 {
     let of_writes = |line: &&str| line.starts_with(&format!("{name}{{")) && line.contains("operation=\"write\"");
     let lines = metrics.lines().filter(of_writes);

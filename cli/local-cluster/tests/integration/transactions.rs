@@ -58,7 +58,8 @@ async fn a_committed_transaction_is_visible_in_all_groups_and_keyspaces() {
     let refused = world.transactions.commit(other).await.unwrap_err();
     assert_eq!(refused, RequestError::TransactionIdReused { id });
     world.settled().await;
-    // The outcome query must succeed even if `first_written` is a key that the transaction did not write, in any group.
+    // The outcome query must succeed even if `first_written` wrongly names a key that the transaction did not write.
+    // The wrong key may belong to any group.
     let wrong = (0..16).map(|n| Some(key("stock", &format!("wrong{n}"))));
     for first_written in [Some(key("accounts", "a")), None].into_iter().chain(wrong) {
         let asked = OutcomeRequest {
@@ -261,8 +262,8 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
     world.settled().await;
 }
 
-/// Sends the same commit several times at once, together with other transactions under the same id.
-/// At most one transaction takes effect, and only once. All callers of the same transaction receive the same outcome.
+/// Sends several copies of one commit concurrently, together with different transactions that reuse its id. At most one
+/// transaction takes effect, and only once. All callers of the same transaction receive the same outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_id_identifies_at_most_one_transaction() {
     let world = World::new().await;

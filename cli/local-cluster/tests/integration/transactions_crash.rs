@@ -106,7 +106,7 @@ impl ClusterView {
         cluster_view
     }
 
-    /// Stops following the cluster map, so that routing uses the current version from now on.
+    /// Stops following the cluster map. Routing keeps using the last map received, even when that map is outdated.
     fn stop_following(&mut self) {
         self._following = AbortOnDropHandle::new(tokio::spawn(async {}));
     }

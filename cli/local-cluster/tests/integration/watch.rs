@@ -182,7 +182,8 @@ async fn current_values_and_changes_add_up_to_the_state() {
     };
     let finish = async {
         writer.await;
-        // The reader stops at this write, the last entry of its group. The loop below catches up with the other group.
+        // This last write tells the reader to stop. A group's changes arrive in order, so by then the reader has seen
+        // all changes of the group that stores "zzz". The loop below reads the remaining changes of the other group.
         keys.put("zzz", "end").await.unwrap();
     };
     tokio::join!(reader, finish);
@@ -294,8 +295,8 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
     assert_eq!(ended.code(), "UNKNOWN_KEYSPACE");
 }
 
-/// A cross-group transaction becomes visible in a group when that group resolves it. This happens after the client has
-/// received the response.
+/// A watch must not repeat an initial value as a change. This is a risk for cross-group transactions, which become
+/// visible in a group only when that group resolves them, after the client has received the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn present_values_are_not_repeated_as_changes_of_transactions() {
     let (_cluster, client) = cluster("sync", 4).await;

@@ -38,7 +38,8 @@ pub(super) struct Differences {
 }
 
 impl Differences {
-    /// Returns whether the restore succeeded. With `may_have_more`, additional keys in the keyspace are allowed.
+    /// Returns whether the keyspace matches the backup. If `may_have_more` is true, the keyspace may also contain keys
+    /// that are not in the backup.
     pub(super) fn agree(&self, may_have_more: bool) -> bool {
         self.missing == 0 && self.changed == 0 && (self.more == 0 || may_have_more)
     }
@@ -50,12 +51,12 @@ impl Differences {
     pub(super) fn in_words(&self) -> String {
         if self.agree(false) {
             return format!(
-                "read back: {} as in the backup, no differences",
+                "compared {} with the backup: no differences",
                 number_of(self.same, "key")
             );
         }
         format!(
-            "read back: {} as in the backup, {} missing, {} changed, {} not in the backup",
+            "compared with the backup: {} identical, {} missing, {} changed, {} not in the backup",
             number_of(self.same, "key"),
             count(self.missing),
             count(self.changed),

@@ -34,13 +34,13 @@ const PAUSE_MIN: Duration = Duration::from_millis(300);
 const PAUSE_SPREAD_MS: u64 = 2_000;
 /// Interval between renewals of the cut. Nodes drop a cut 60 s after the last renewal.
 const KEEP_EVERY: Duration = Duration::from_secs(15);
-/// Timeout for each of the two final waits: for the nodes to confirm the release of the cut, and for the file writers
-/// to finish.
+/// Timeout for each of the two waits before the command exits. It first waits for the nodes to confirm the release of
+/// the cut, then for the file writers to finish.
 const FAREWELL: Duration = Duration::from_secs(2);
 const PAGES_AHEAD: usize = 4;
 
-const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains each transaction completely \
-                          or not at all, and every write that was acknowledged before the backup started";
+const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: contains every write that was \
+    acknowledged before the backup started; contains each transaction completely or not at all";
 const OF_ASYNC: &str = "state of each group's primary near the time of the cut; omits writes lost in an earlier \
     failover, and may include writes lost in a later one";
 
@@ -68,7 +68,7 @@ pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
     let took = SystemClock.now().mono.since(began.mono);
     print_summary(context, &manifest, took, || {
         format!(
-            "{} contains {} of {}, created in {}\n",
+            "{} contains {} from {}; the backup took {}\n",
             args.directory.display(),
             number_of(manifest.keys(), "key"),
             number_of(manifest.keyspaces.len() as u64, "keyspace"),
@@ -163,8 +163,9 @@ struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    /// Waits for the release requests, then for the writers, at most `FAREWELL` each. The wait is bounded because nodes
-    /// drop the cut after 60 s anyway, and because a disk can hang.
+    /// Waits for the requests that release the cut, then for the file writers. Each wait times out after `FAREWELL`.
+    /// The first wait can give up because nodes release the cut after 60 s anyway. The second needs a timeout because a
+    /// disk can hang.
     async fn come(&self) {
         self.farewells.close();
         self.writers.close();
@@ -249,7 +250,7 @@ impl Drop for CutGuard {
             };
             if let Err(error) = ended {
                 note(&format!(
-                    "cannot release {name}; the nodes release it within 60 s: {error}"
+                    "cannot release {name} ({error}); the nodes release it within 60 s"
                 ));
             }
         });
@@ -331,7 +332,7 @@ struct GroupOutput {
     files: Vec<FileEntry>,
 }
 
-/// Backs up the groups of a cut.
+/// Copies the data of each shard group in a consistent cut to backup files.
 struct CutCopier<'a> {
     cut: &'a Cut,
     folder: &'a Path,
@@ -342,8 +343,8 @@ struct CutCopier<'a> {
     done: u64,
 }
 
-/// A page of rows for the file writer. `None` marks the end of the group, so the writer can tell a complete read from
-/// an aborted one.
+/// A page of rows for the file writer. `None` marks the end of the group, so that the writer can distinguish a complete
+/// read from an aborted one.
 type NextPage = Option<Vec<Row>>;
 
 impl CutCopier<'_> {

@@ -184,8 +184,8 @@ async fn make_ready(
     }
 }
 
-/// Returns why an existing keyspace is unsuitable, and a remedy. The mode must match, because the guarantees of the
-/// backup depend on it.
+/// Returns why the backup cannot be restored into an existing keyspace, and a remedy. The keyspace must have the
+/// replication mode recorded in the backup, because the backup's guarantees depend on the mode.
 fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOptions) -> Option<(String, &'static str)> {
     let (mode, groups, replicas) = (found.mode, found.groups, found.replication_factor);
     if mode.to_string() != entry.settings.mode {

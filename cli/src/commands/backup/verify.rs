@@ -16,7 +16,7 @@ pub async fn run(context: &Context, args: &BackupVerifyArgs) -> CommandResult {
     let (manifest, took) = whole(&args.directory).await?;
     print_summary(context, &manifest, took, || {
         format!(
-            "{} is complete and undamaged: {} of {} in {}, checked in {}\n",
+            "{} is complete and undamaged: {} from {} in {}; the check took {}\n",
             args.directory.display(),
             number_of(manifest.keys(), "key"),
             number_of(manifest.keyspaces.len() as u64, "keyspace"),

@@ -26,7 +26,7 @@ impl BenchReport {
             format!("{depth} operations in flight per client")
         });
         let mut text = format!(
-            "{}: {}, {how}, {} over {}, values of {} bytes, reads {}\n\n",
+            "{}: {}, {how}, {} distribution over {}, values of {} bytes, reads {}\n\n",
             paint.bold(&format!("YCSB {}", args.workload)),
             number_of(args.clients, "client"),
             self.choice.name(),

@@ -46,7 +46,7 @@ impl Default for Latency {
 
 impl Latency {
     fn record(&mut self, time: Duration) {
-        // Use `record`, because `saturating_record` does not grow the histogram and would clamp every time to 2 us.
+        // Use `record`, because `saturating_record` does not grow the histogram and would clamp all latencies to 2 us.
         let recorded = self.0.record(time.min(LONGEST).as_micros() as u64);
         debug_assert!(recorded.is_ok(), "a resizable histogram accepts every time");
     }

@@ -80,7 +80,7 @@ async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, C
     }
     let why = match listed.silent.len() {
         0 => "the transaction is not in doubt in any group".to_owned(),
-        silent => format!("no group that responded has it in doubt; groups without a response: {silent}"),
+        silent => format!("it is not in doubt in any group that responded; {silent} of the groups did not respond"),
     };
     let remedy = format!("run `fulcrum txn show {id}`, or specify its home group with --home");
     let failure = CliError::new(Exit::NotFound, "NOT_IN_DOUBT", what, why).remedy(remedy);
@@ -89,8 +89,8 @@ async fn pending_home(client: &Client, id: TransactionId) -> Result<HomeGroup, C
 
 /// Returns the recorded decision, if there is one.
 ///
-/// Call this before resolving the transaction in a group that the user named as its home group. If that group is not
-/// the home group, it reports an abort even for a committed transaction.
+/// Call this before resolving the transaction in a group that the user specified with `--home`. The user may have
+/// specified the wrong group, and resolving there would report an abort even for a committed transaction.
 async fn decided(client: &Client, id: TransactionId) -> Option<TransactionOutcome> {
     let outcome = client.transaction_outcome(id).within(LOOK_UP_WITHIN).await.ok()?;
     let is_decided = matches!(

@@ -12,7 +12,8 @@ use fulcrum_common::limits::MAX_TRANSACTION_BYTES;
 use serde_json::{Map, Value, json};
 use std::io::Read;
 
-/// Maximum size of a script. Hexadecimal text, quotes and comments make a script longer than the data in it.
+/// Maximum size of a script in bytes. It exceeds the transaction size limit, because hexadecimal encoding, quotes and
+/// comments make a script larger than the data it contains.
 const MAX_SCRIPT_BYTES: u64 = 4 * MAX_TRANSACTION_BYTES as u64;
 
 /// The values read, in the order of the `get` commands.

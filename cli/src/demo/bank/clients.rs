@@ -19,8 +19,8 @@ use std::time::Duration;
 const DEADLINE: Duration = Duration::from_secs(4);
 /// Deadline for looking up the outcome of a transfer after its response was lost.
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(6);
-/// Average pause between two transfers of a client. A statement succeeds only if no transfer commits while it reads all
-/// accounts, so there must be gaps between transfers.
+/// Average pause between two transfers of a client. The pauses let statements (consistent reads of all accounts)
+/// succeed, because a statement fails if a transfer commits during its read.
 const TRANSFER_EVERY: Duration = Duration::from_millis(80);
 /// Pause between two statements of a client. Each statement reads every account.
 const STATEMENT_EVERY: Duration = Duration::from_millis(50);
@@ -44,7 +44,7 @@ pub(super) struct BankReport {
     pub(super) transfers: Vec<u64>,
     pub(super) commits: Vec<u64>,
     pub(super) statements: Vec<u64>,
-    /// Sum of all balances in each statement.
+    /// For each statement (a consistent read of all accounts), the sum of all balances.
     pub(super) totals: Vec<u64>,
     /// Number of transfers declined because the balance was too low.
     pub(super) declined: u64,

@@ -27,7 +27,7 @@ const QUIET_WITHIN: Duration = Duration::from_secs(15);
 /// The injected faults and their effects.
 pub(super) struct BankIncidents {
     pub(super) node: NodeId,
-    /// Number of the bank's groups that the crashed node led.
+    /// Number of the bank's groups whose primary was on the crashed node.
     pub(super) led: usize,
     pub(super) in_doubt: InDoubtStatistics,
     pub(super) phases: CommitPhases,
@@ -95,7 +95,7 @@ impl BankFaultController<'_> {
         }
         let in_doubt = watching
             .await
-            .map_err(|error| CliError::file("the observer of transactions in doubt failed", error))?;
+            .map_err(|error| CliError::file("cannot monitor in-doubt transactions", error))?;
         phases.scrape(self.cluster.router_metrics_address()).await;
         Ok(BankIncidents {
             node,

@@ -40,7 +40,7 @@ use tokio::task::JoinSet;
 
 /// Duration of the load.
 const LOAD: Duration = Duration::from_secs(7);
-/// Number of clients that make transfers. `STATEMENTS` is the number of clients that take statements.
+/// Number of clients that make transfers. `STATEMENTS` is the number of clients that read the balances of all accounts.
 const TRANSFERS: u64 = 6;
 const STATEMENTS: u64 = 2;
 
@@ -57,7 +57,7 @@ pub(super) async fn run(
         .await
         .map_err(|error| CliError::start("cannot start a second router", &error))?;
     let text = format!(
-        "{} accounts in {} groups, total balance {}; a second router with its own coordinator",
+        "{} accounts in {} groups, total balance {}; added a second router with a coordinator",
         accounts.len(),
         accounts.groups(),
         count(accounts.total())
@@ -100,7 +100,10 @@ pub(super) async fn run(
     bank_report.join(clients::last_statement(&context, admin).await?);
     match quiet.pending {
         0 => {
-            let text = format!("no transaction is pending {} after the last transfer", span(quiet.took));
+            let text = format!(
+                "all transactions finished within {} of the last transfer",
+                span(quiet.took)
+            );
             story.detail(None, &text)?;
         }
         pending => {

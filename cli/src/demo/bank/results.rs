@@ -17,7 +17,8 @@ pub(in crate::demo) struct BankResults {
     pub(super) total: u64,
     pub(super) took: Duration,
     pub(super) bank_report: BankReport,
-    /// Number of statements. `wrong_totals` counts the statements whose sum is wrong.
+    /// Number of statements (consistent reads of all accounts). `wrong_totals` counts the statements whose sum of
+    /// balances is wrong.
     pub(super) totals: usize,
     pub(super) wrong_totals: usize,
     pub(super) report: Report,
@@ -68,7 +69,7 @@ impl BankResults {
                 "snapshots of all accounts during the transfers",
                 count(self.totals as u64),
             ),
-            ("snapshots with another total", wrong),
+            ("snapshots with a wrong total", wrong),
             ("committed transfers", count(transfers.count)),
             ("median latency of a transfer", latency(transfers.p50)),
             ("99th percentile of the latency", latency(transfers.p99)),

@@ -6,7 +6,8 @@
 
 use std::collections::HashSet;
 
-/// Maximum number of subset sums that `is_reachable` stores for one account. Beyond this limit, it skips the account.
+/// Maximum number of subset sums that `is_reachable` stores for one account. Beyond this limit, `is_reachable` gives up
+/// and assumes that the account's balance difference can be explained.
 const SUMS: usize = 20_000;
 
 /// A transfer between two different accounts.
@@ -52,8 +53,8 @@ struct ChoiceSearch<'a> {
     of: Vec<Vec<usize>>,
     /// For each account, the part of its balance difference that the chosen transfers do not explain yet.
     missing: Vec<i128>,
-    /// For each account, the total amount that undecided transfers can add. `can_take` is the total that they can
-    /// remove.
+    /// For each account, the total amount that can still be added by transfers that the search has not yet included or
+    /// excluded. `can_take` is the total amount that these transfers can remove.
     can_bring: Vec<i128>,
     can_take: Vec<i128>,
     undecided: Vec<bool>,
@@ -124,14 +125,16 @@ impl<'a> ChoiceSearch<'a> {
         Some(true)
     }
 
-    /// Returns the unbalanced account with the fewest undecided transfers.
+    /// Returns the account to examine next. Among the accounts whose balance difference is not fully explained, it has
+    /// the fewest transfers left to include or exclude.
     fn tightest(&self) -> Option<usize> {
         let left = |account: &usize| self.of[*account].iter().filter(|n| self.undecided[**n]).count();
         let unbalanced = (0..self.missing.len()).filter(|&account| self.missing[account] != 0);
         unbalanced.min_by_key(left)
     }
 
-    /// Includes or excludes transfer `n`. Returns whether both its accounts can still be balanced.
+    /// Includes transfer `n` in the subset if `make` is true, and otherwise excludes it. Returns whether the remaining
+    /// transfers might still explain the balance differences of its two accounts.
     fn decide(&mut self, n: usize, make: bool) -> bool {
         let one = self.moves[n];
         self.undecided[n] = false;
@@ -157,7 +160,8 @@ impl<'a> ChoiceSearch<'a> {
         }
     }
 
-    /// Whether the account's remaining balance difference lies within what the undecided transfers can add or remove.
+    /// Whether the account's unexplained balance difference lies within what the remaining transfers can add or remove.
+    /// A transfer is remaining until the search includes or excludes it.
     fn can_balance(&self, account: usize) -> bool {
         let missing = self.missing[account];
         -self.can_take[account] <= missing && missing <= self.can_bring[account]

@@ -1,7 +1,8 @@
 //! A bank: transfers between accounts, and statements of all balances. The checker verifies that every transfer is
 //! applied completely, and only once, and that no money appears or disappears.
 //!
-//! Source: the bank workload of Jepsen. A statement is one read-only transaction. Its balances must be the sum of:
+//! Source: the bank workload of Jepsen. A statement is one read-only transaction that reads all balances. The balances
+//! must be the sum of:
 //!
 //! - the opening balances,
 //! - every transfer that was acknowledged before the statement began,
@@ -51,10 +52,11 @@ pub struct Report {
     pub statements: usize,
     /// Number of acknowledged transfers.
     pub transfers: usize,
-    /// Number of transfers with an unknown outcome that some statement proves to be applied.
+    /// Number of unknown-outcome transfers that must have been applied, because a read of all balances shows their
+    /// effect.
     pub observed_unknown: usize,
-    /// Maximum number of open transfers during one statement. An open transfer may or may not be visible to the
-    /// statement.
+    /// Maximum number of transfers that were open during one statement (a read of all balances). A transfer is open if
+    /// the statement may or may not include it.
     pub open_at_most: usize,
     /// Violations for the first statements whose balances no set of transfers explains.
     pub violations: Vec<Violation>,
@@ -78,15 +80,16 @@ pub fn check(ledger: &Ledger) -> Report {
 
 struct Judge<'a> {
     ledger: &'a Ledger,
-    /// Balances after all settled transfers: those known to be applied before the current statement began.
+    /// The balances after all settled transfers. A transfer is settled if it is known to have been applied before the
+    /// current statement (a read of all balances) began.
     settled: Vec<i128>,
     /// Transfers that are not yet known to be applied, keyed by start time and index in the ledger. Failed transfers
     /// are not included.
     open: BTreeMap<(u64, usize), Move>,
-    /// The time by which each transfer is known to be applied: its acknowledgement, or the end of a statement that
-    /// proves it.
+    /// The time by which each transfer is known to have been applied. This is the time of its acknowledgement, or the
+    /// end of a statement whose balances must include the transfer.
     known: BinaryHeap<Reverse<(u64, usize)>>,
-    /// Transfers with an unknown outcome that statements have proved to be applied.
+    /// Unknown-outcome transfers that must have been applied, because a read of all balances shows their effect.
     shown: HashSet<usize>,
     report: Report,
 }
@@ -141,7 +144,8 @@ impl<'a> Judge<'a> {
             Choice::Made(chosen) => self.learn(end, &difference, &places, &moves, &chosen),
             Choice::Impossible => self.unexplained(place, &difference, &moves),
             Choice::Undecided => self.report.undecided.push(format!(
-                "statement #{place}: no decision within {budget} steps, {} transfers open",
+                "statement #{place}: cannot verify the balances within {budget} search steps; they may or may not \
+                 include each of {} transfers",
                 moves.len()
             )),
         }
@@ -155,7 +159,8 @@ impl<'a> Judge<'a> {
             }
             self.known.pop();
             let key = (self.ledger.operations()[place].invoked, place);
-            // The transfer may already be settled: a statement can prove it applied before its acknowledgement arrives.
+            // The transfer may already be included in `settled`: a read of all balances can show its effect before its
+            // acknowledgement arrives.
             if let Some(one) = self.open.remove(&key) {
                 self.settled[one.from] -= one.amount;
                 self.settled[one.to] += one.amount;
@@ -172,8 +177,8 @@ impl<'a> Judge<'a> {
         Some(format!("shows no balance of {}", self.ledger.name(missing)))
     }
 
-    /// Records a transfer as applied by `end`, the end of the statement, if the statement cannot be explained without
-    /// that transfer.
+    /// Finds the open transfers that the balances of a statement must include. Records each of these transfers as
+    /// applied by `end`, the time at which the statement ended.
     fn learn(&mut self, end: u64, difference: &[i128], places: &[usize], moves: &[Move], chosen: &[usize]) {
         for &n in chosen {
             let others: Vec<Move> = moves
@@ -208,8 +213,8 @@ impl<'a> Judge<'a> {
         }
         let total: i128 = difference.iter().sum();
         let facts = format!(
-            "the total is off by {total:+}; the balances differ from the transfers acknowledged before: {}; no subset \
-             of the {} transfers open at that time explains this",
+            "the total is off by {total:+}; given the transfers acknowledged earlier, these balances are off: {}; \
+             no subset of the {} transfers open at that time explains this",
             named.join(", "),
             moves.len()
         );

@@ -4,9 +4,10 @@
 //! Sources: Herlihy and Wing, *Linearizability* (1990). They also prove that keys can be checked separately. The search
 //! follows Lowe, *Testing for linearizability* (2017).
 //!
-//! The model (`register`) includes versions. Versions leave only one possible order for acknowledged writes, so long
-//! histories are easy to check. The search verifies that this order respects real time and explains every response.
-//! Without versions, the problem takes exponential time in general, and the result can be [`Verdict::Undecided`].
+//! The register model (`register`) includes versions. The versions allow only one order of the acknowledged writes, so
+//! long histories are easy to check. The search verifies that this order respects real time and explains every
+//! response. If a history has no versions, the search takes exponential time in general, and the result can be
+//! [`Verdict::Undecided`].
 //!
 //! The check covers all writes, all compare-and-sets, and reads at level `linearizable`. A write with an unknown
 //! outcome may take effect at any time after its start, even after all other operations, or never. A failed write never
@@ -30,7 +31,8 @@ use register::State;
 use search::{Ending, Stuck, search};
 use std::fmt;
 
-/// Maximum number of search configurations to try for one key. Beyond this limit, the key counts as undecided.
+/// Maximum number of configurations (partial orderings of the operations) that the search tries for one key. Beyond
+/// this limit, the key counts as undecided.
 pub const BUDGET: u64 = 2_000_000;
 
 /// Maximum number of related operations or register states that the explanation of a violation lists.
@@ -61,7 +63,8 @@ pub struct Report {
     pub operations: usize,
     /// One violation for each key that is not linearizable.
     pub violations: Vec<Violation>,
-    /// The keys for which the budget was used up, and the operation at which this happened.
+    /// One message for each key whose search exceeded the budget. The message names the key and the operation at which
+    /// the search stopped.
     pub undecided: Vec<String>,
 }
 
@@ -85,7 +88,8 @@ pub fn check(history: &History) -> Report {
     check_within(history, BUDGET)
 }
 
-/// Same as [`check`], but tries at most `budget` configurations for each key.
+/// Same as [`check`], but limits the search to `budget` configurations (partial orderings of the operations) for each
+/// key.
 #[must_use]
 pub fn check_within(history: &History, budget: u64) -> Report {
     let mut report = Report::default();
@@ -124,10 +128,11 @@ fn explain(operations: &[Operation], key: &Bytes, places: &[usize], stuck: &Stuc
     let culprit = &operations[stuck.place];
     let held: Vec<String> = stuck.before.iter().take(NAMED).map(ToString::to_string).collect();
     let why = format!(
-        "no order of the {} operations that were open at {} explains #{} {culprit}; before it, the register held {}",
+        "the result of operation #{} ({culprit}) is impossible in every order of the {} operations that were open at \
+         time {}; before this operation, the register held {}",
+        stuck.place,
         stuck.open.len() + 1,
         culprit.returned.unwrap_or(u64::MAX),
-        stuck.place,
         held.join(", or "),
     );
     let writers = places.iter().copied().filter(|&p| {

@@ -100,9 +100,9 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Collects the values and versions that operations observed or required. Includes all operations that took effect,
-    /// and each unknown-outcome write that another operation may depend on. Ignores the remaining unknown-outcome
-    /// writes, because a valid order stays valid without them.
+    /// Collects the values and versions that operations observed or required. Considers all operations that took
+    /// effect, and each unknown-outcome write that another operation may depend on. Ignores all other unknown-outcome
+    /// writes, because removing such a write from a valid order leaves the order valid.
     fn of(ops: &[Op]) -> Self {
         let mut evidence = Evidence::gathered(ops.iter().filter(|o| o.deadline.is_some()));
         loop {
@@ -159,7 +159,7 @@ impl Evidence {
         }
     }
 
-    /// Whether removing this write with an unknown outcome could change the verdict.
+    /// Whether the verdict could change if the search omitted `action`, an unknown-outcome write.
     fn can_matter(&self, action: &Action) -> bool {
         let Action::Write { value, .. } = action else {
             return true;

@@ -97,8 +97,8 @@ impl State {
         })
     }
 
-    /// Returns this state if `condition` can hold in it, otherwise `None`. If the state's version is unknown, a version
-    /// condition sets it.
+    /// Returns this state if `condition` can hold in it, otherwise `None`. If the state's version is unknown and
+    /// `condition` requires a version, the returned state has that version.
     fn require(self, condition: Option<Condition>, ranked: &[Index]) -> Option<State> {
         match condition {
             None => Some(self),

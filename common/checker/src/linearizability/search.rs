@@ -12,13 +12,15 @@
 //! - Writes with known versions take effect in the order of their versions. Any other order would make one of them
 //!   impossible.
 //! - Of several identical writes with unknown outcomes, the earliest goes first.
-//! - A write with an unknown outcome and an unknown version takes effect only immediately before an operation that is
-//!   impossible without it. If no operation needs this write before the next write, the search can omit it, because
-//!   versions may have gaps. Otherwise, the search can delay it until the first operation that needs it.
-//! - A configuration is dropped if it makes an open operation impossible, because that operation saw a version that has
-//!   already been replaced.
-//! - A configuration is dropped if another configuration dominates it. The dominating configuration has the same state,
-//!   has used no additional writes with unknown outcomes, and has completed at least the same reads.
+//! - A write is optional if its outcome and its version are both unknown. The search applies an optional write only
+//!   immediately before an operation that is impossible without the write. If no operation needs the optional write
+//!   before it is overwritten, the search can omit it, because versions may have gaps. Otherwise, the search can delay
+//!   the write until the first operation that needs it.
+//! - The search drops a configuration in which an open operation can no longer take effect, because the version that
+//!   the operation read has already been overwritten.
+//! - The search drops a configuration B if another configuration A dominates it. A dominates B if three conditions
+//!   hold. A and B have the same register state and have applied the same acknowledged writes. Every unknown-outcome
+//!   write applied in A is also applied in B. Every read applied in B is also applied in A.
 
 use super::prepare::{Op, Prepared};
 use super::register::{Action, State, Transition};
@@ -41,7 +43,7 @@ pub(super) enum Ending {
     Explained,
     /// No order explains this operation.
     Stuck(Stuck),
-    /// The budget was used up at the operation with this index in the history.
+    /// The search exceeded its budget. `place` is the history index of the operation at which it stopped.
     Exhausted { place: usize },
 }
 
@@ -55,7 +57,7 @@ pub(super) struct Stuck {
     pub(super) open: Vec<usize>,
 }
 
-/// Searches for a valid order. Tries at most `budget` configurations.
+/// Searches for a valid order of the operations. Gives up after trying `budget` configurations (partial orderings).
 pub(super) fn search(prepared: &Prepared, budget: u64) -> Ending {
     let mut searcher = Searcher {
         prepared,
@@ -157,8 +159,8 @@ impl Searcher<'_> {
         Some(undominated(reached, &self.prepared.ops))
     }
 
-    /// Removes `ended` from the open operations. Also removes each write that has a known version and an unknown
-    /// outcome, if it has taken effect in all configurations.
+    /// Removes `ended` from the open operations. Also removes each unknown-outcome write whose version is known and
+    /// that has taken effect in all `configurations`.
     fn close(&mut self, ended: u32, configurations: &[Configuration]) {
         let passed = configurations.iter().map(|c| c.state.rank).min().unwrap_or(0);
         let ops = &self.prepared.ops;
@@ -229,8 +231,8 @@ impl Searcher<'_> {
         successors
     }
 
-    /// Adds a successor for each open operation that is illegal in `before` but legal in `after`. `after` is the result
-    /// of an optional write (see `is_optional`).
+    /// Adds to `successors` one configuration for each open operation that an optional write (see `is_optional`) has
+    /// made legal. `before` is the state before that write, and `after` is the configuration after it.
     fn serve_the_needy(&self, before: State, after: &Configuration, successors: &mut Vec<Configuration>) {
         for op in self.untaken(after) {
             if !matches!(self.step(before, op), Transition::Illegal) {
@@ -286,8 +288,9 @@ fn insert(sorted: &mut Vec<u32>, op: u32) {
     }
 }
 
-/// Removes configurations that are dominated by another one with the same state. A dominating configuration has used no
-/// additional writes with unknown outcomes, and has completed at least the same reads.
+/// Removes each configuration B that another configuration A dominates. A dominates B if three conditions hold. A and B
+/// have the same register state and have applied the same acknowledged writes. Every unknown-outcome write applied in A
+/// is also applied in B. Every read applied in B is also applied in A.
 fn undominated(mut configurations: Vec<Configuration>, ops: &[Op]) -> Vec<Configuration> {
     if configurations.len() < 2 {
         return configurations;

@@ -357,7 +357,7 @@ fn the_checker_agrees_with_the_definition() {
     );
 }
 
-/// All clients use one key and learn the outcome of only some of their writes.
+/// The checker must reach a verdict when all clients use one key and many writes have an unknown outcome.
 #[test]
 fn busy_keys_with_many_unknown_outcomes_are_decided() {
     let mut undecided = Vec::new();

@@ -76,7 +76,10 @@ fn interleaved_appends_are_a_dirty_write() {
 #[test]
 fn a_read_of_a_failed_transaction_is_found() {
     let text = assert_found(Anomaly::AbortedRead, &[during("x+1").failed(), during("x=1")]);
-    assert!(text.contains("#1 read 1 of #0, which failed"), "{text}");
+    assert!(
+        text.contains("#1 read 1, appended by the failed transaction #0"),
+        "{text}"
+    );
     assert_passes(&[during("x+1").failed(), during("x=")]);
     assert_passes(&[during("x+1"), during("x=1 y=7").failed()]);
 }
@@ -111,10 +114,7 @@ fn a_lost_update_is_found() {
         Anomaly::LostUpdate,
         &[during("x= x+1"), during("x= x+2"), during("x=1,2")],
     );
-    assert!(
-        text.contains("read k1/x as empty, and missed element 1 of #0 (rw)"),
-        "{text}"
-    );
+    assert!(text.contains("read k1/x as empty, but #0 appended 1 (rw)"), "{text}");
     assert_found(
         Anomaly::LostUpdate,
         &[during("x= x+1"), during("x= x+2"), during("x=2")],
@@ -136,7 +136,7 @@ fn a_lost_update_is_found_even_if_the_list_is_not_read_again() {
 fn read_skew_is_found() {
     let text = assert_found(Anomaly::ReadSkew, &[during("x+1 2-x+1"), during("x= 2-x=1")]);
     // This text is also shown in docs/verification.md.
-    let expected = "G-single (read skew): #1 -> #0 -> #1: #1 read k1/x as empty, and missed element 1 of #0, which no read \
+    let expected = "G-single (read skew): #1 -> #0 -> #1: #1 read k1/x as empty, but #0 appended 1, which no read \
                     has seen (rw); #1 read k2/x up to 1, appended by #0 (wr)\
                     \n  #1 c1 [0..100] read k1/x: [], read k2/x: [1] -> committed\
                     \n  #0 c1 [0..100] append 1 to k1/x, append 1 to k2/x -> committed";
@@ -147,7 +147,10 @@ fn read_skew_is_found() {
 #[test]
 fn write_skew_is_found() {
     let text = assert_found(Anomaly::WriteSkew, &[during("x= y+1"), during("y= x+1")]);
-    assert!(text.contains("appended by #1, which no read has seen (rw)"), "{text}");
+    assert!(
+        text.contains("but #1 appended 1, which no read has seen (rw)"),
+        "{text}"
+    );
     assert_found(
         Anomaly::WriteSkew,
         &[during("x= y+1"), during("y= x+1"), during("x=1 y=1")],
@@ -227,10 +230,7 @@ fn a_lost_append_is_found() {
         Anomaly::LostAppend,
         &[transaction((0, 10), "x+1"), transaction((20, 30), "x=")],
     );
-    assert!(
-        text.contains("and missed element 1 of #0, which no read has seen"),
-        "{text}"
-    );
+    assert!(text.contains("but #0 appended 1, which no read has seen"), "{text}");
     assert_found(Anomaly::LostAppend, &[during("x+1 x+2"), during("x=2")]);
     assert_passes(&[transaction((0, 10), "x+1").unknown(), transaction((20, 30), "x=")]);
     assert_passes(&[transaction((0, 10), "x+1").failed(), transaction((20, 30), "x=")]);
@@ -252,7 +252,7 @@ fn incompatible_orders_are_found() {
     let writes = [during("x+1"), during("x+2")];
     let with = |a: &str, b: &str| [writes[0].clone(), writes[1].clone(), during(a), during(b)];
     let text = assert_found(Anomaly::IncompatibleOrders, &with("x=1,2", "x=2"));
-    assert!(text.contains("#3 read [2] where #2 read [1, 2]"), "{text}");
+    assert!(text.contains("#3 read [2], but #2 read [1, 2]"), "{text}");
     assert_found(Anomaly::IncompatibleOrders, &with("x=1,2", "x=2,1"));
     assert_found(Anomaly::IncompatibleOrders, &[during("x+1 x+2"), during("x=2,1")]);
     assert_passes(&with("x=1,2", "x=1"));

@@ -1,9 +1,9 @@
 //! Finds cycles of dependencies and classifies them as anomalies.
 //!
 //! Cycle detection is exact and takes linear time. The reported cycle should be simple and short. In each strongly
-//! connected component, the search first tries ww edges only, then ww and wr edges, then one rw edge, and then several
-//! rw edges that are not adjacent. The last two stages need one search per rw edge, so a budget limits them. If the
-//! budget is used up, the search reports any short cycle.
+//! connected component, the search tries four kinds of cycles in order: only ww edges, ww and wr edges, exactly one rw
+//! edge, and several non-adjacent rw edges. The last two kinds need one search per rw edge, so a budget limits these
+//! searches. If the budget is used up, the search reports any short cycle.
 //!
 //! The graph needs no edges for real time. Suppose a cycle has two real-time edges: a ended before b began, and c ended
 //! before d began. Then a ended before d began, or c ended before b began, so one edge can replace both. A cycle that
@@ -64,7 +64,7 @@ type PathNode = (usize, bool);
 struct CycleSearch<'a> {
     graph: &'a Graph,
     /// Back pointers of the path search, one per `PathNode`. Each holds the number of the last search that visited the
-    /// node, the index of the incoming edge, and whether the edge before that one was an rw edge.
+    /// node, the index of the incoming edge, and whether an rw edge preceded the incoming edge.
     reached: Vec<(u32, usize, bool)>,
     number: u32,
     budget: u64,
@@ -121,8 +121,8 @@ impl<'a> CycleSearch<'a> {
         best
     }
 
-    /// Returns the shortest cycle with exactly one rw edge. May also return a lost update with two rw edges: two
-    /// transactions read the same list and appended elements that no read has seen.
+    /// Returns the shortest cycle with exactly one rw edge. The one exception is a lost update, which can have two rw
+    /// edges: two transactions read the same list and appended elements that no read has seen.
     fn with_one_rw(&mut self, tangles: &Tangles, rw: &[Edge]) -> Option<Vec<Edge>> {
         let mut best: Option<Vec<Edge>> = None;
         for edge in rw {
@@ -214,9 +214,11 @@ impl<'a> CycleSearch<'a> {
     }
 }
 
-/// Returns the first simple cycle within a closed path. A shortest path visits a node twice only if it enters the node
-/// by an rw edge the first time, and by another edge the second time. The loop in between therefore has no adjacent rw
-/// edges either.
+/// Returns the first simple cycle within a closed path that `with_rw_apart` found.
+///
+/// The path has no adjacent rw edges, and neither has the returned cycle. Cutting out the cycle makes only one new pair
+/// of edges adjacent: its last edge and its first edge. The last edge is never an rw edge, because the search returns
+/// to a node only by another kind of edge.
 fn simple(way: Vec<Edge>) -> Vec<Edge> {
     for end in 0..way.len() {
         let begin = way[..=end].iter().position(|e| e.from == way[end].to);
@@ -236,8 +238,8 @@ pub(super) fn name(edges: &[Edge]) -> Anomaly {
         .collect();
     let count = rw.iter().filter(|is_rw| **is_rw).count();
     let behind_each_other = (0..rw.len()).any(|n| rw[n] && rw[(n + 1) % rw.len()]);
-    // If two appends appear in no read, either of them may have come first. A cycle with several rw edges on one key
-    // therefore counts as a cycle with one rw edge and some ww edges, which is a lost update.
+    // Classify a cycle on a single key without wr edges as a lost update, even if it has several rw edges. Appends that
+    // no read has seen can be in any order, so the cycle is equivalent to one with a single rw edge and some ww edges.
     let writes_one_key = || edges.iter().all(|e| e.key == edges[0].key && e.kind != Kind::Wr);
     match count {
         0 if edges.iter().any(|e| e.kind == Kind::Wr) => Anomaly::CircularInformationFlow,
@@ -295,9 +297,9 @@ fn against_real_time(
             found.more_late += 1;
             continue;
         };
-        // Mark the transactions of this cycle as reported, so that further violations through them are not reported
-        // again. Skip the transaction that began later, because it may also have missed the writes of other
-        // transactions.
+        // Mark the transactions of this cycle, so that other violations that involve them are not reported. Leave the
+        // transaction that began later unmarked, because it may also have missed the writes of transactions outside
+        // this cycle.
         for edge in &edges {
             shown[edge.to] = true;
         }
@@ -308,7 +310,8 @@ fn against_real_time(
     }
 }
 
-/// For each component, the latest start time of a transaction in it or in a component that must precede it.
+/// Returns one time per strongly connected component: the latest start among its own transactions and all transactions
+/// that must precede the component.
 fn latest_begins(graph: &Graph, transactions: &[Transaction], tangles: &Tangles) -> Vec<u64> {
     let mut latest = vec![0; tangles.count];
     for (component, members) in tangles.members().iter().enumerate().rev() {

@@ -53,7 +53,7 @@ fn line(edge: &Edge, views: &Views<'_>, order: &Order<'_>) -> String {
         }
         Kind::Wr => format!("#{to} read {key} {up_to}, appended by #{from} (wr)"),
         Kind::Rw | Kind::Unseen => {
-            format!("#{from} read {key} {up_to}, and missed element {next} of #{to}{seen} (rw)")
+            format!("#{from} read {key} {up_to}, but #{to} appended {next}{seen} (rw)")
         }
     }
 }

@@ -143,9 +143,9 @@ fn add_edges(key: usize, hub: usize, order: &Order<'_>, edges: &mut Vec<Edge>) {
             None => {}
         }
     }
-    // These transactions read the longest list and also appended an element that no read has seen. They get direct rw
-    // edges, because a path through the key's helper node would make each depend on itself. Two such transactions
-    // already form a cycle, so edges from the first two are enough.
+    // The transactions in `both` read the longest list and also appended an element that no read has seen. Give them
+    // direct rw edges, because a path through the key's helper node would make each transaction depend on itself. Any
+    // two of these transactions already form a cycle, so edges from the first two are enough.
     for &reader in both.iter().take(2) {
         for &(writer, _) in &order.unobserved {
             add(reader, writer, Kind::Rw, last);

@@ -86,10 +86,11 @@ pub enum Verdict {
 /// The result of the check, with counts of what was checked.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Number of checked transactions: the acknowledged ones, plus those with an unknown outcome whose appends were
-    /// read.
+    /// Number of checked transactions. Includes all acknowledged transactions, and each unknown-outcome transaction
+    /// whose appends were read.
     pub transactions: usize,
-    /// Number of transactions with an unknown outcome whose appends a checked transaction has read.
+    /// Number of unknown-outcome transactions that count as committed, because a checked transaction has read their
+    /// appends.
     pub observed_unknown: usize,
     /// Number of checked transactions that used several keys.
     pub several_keys: usize,

@@ -19,8 +19,8 @@ pub(super) struct Order<'a> {
     pub(super) writers: Vec<usize>,
     /// Each reader and the version that it read.
     pub(super) reads: Vec<(usize, usize)>,
-    /// Committed transactions with an append that no read has seen, each with its first such append. These appends come
-    /// after every list that was read, in an unknown order.
+    /// Each committed transaction that appended an element which no read has seen, paired with the first such element.
+    /// These elements come after all elements that were read, and their order is unknown.
     pub(super) unobserved: Vec<(usize, Element)>,
 }
 
@@ -90,8 +90,9 @@ impl<'a> KeyJudge<'a, '_> {
         }
     }
 
-    /// Returns the lists without impossible elements: those that were never appended, appear twice or belong to a
-    /// failed transaction. If the longest list contains none, its prefixes need no check.
+    /// Returns the lists that were read, and removes impossible elements from them. An element is impossible if it was
+    /// never appended, appears twice or belongs to a failed transaction. If the longest list has no impossible element,
+    /// its prefixes need no check.
     fn clean(&mut self, reads: &[(usize, &'a [Element])]) -> Vec<(usize, Cow<'a, [Element]>)> {
         let mut reported = HashSet::new();
         let mut clean: &[Element] = &[];
@@ -139,7 +140,9 @@ impl<'a> KeyJudge<'a, '_> {
 
     fn impossible(&mut self, anomaly: Anomaly, element: Element, reader: usize, writer: Option<usize>) {
         let why = match (anomaly, writer) {
-            (Anomaly::AbortedRead, Some(writer)) => format!("#{reader} read {element} of #{writer}, which failed"),
+            (Anomaly::AbortedRead, Some(writer)) => {
+                format!("#{reader} read {element}, appended by the failed transaction #{writer}")
+            }
             (Anomaly::DuplicateAppend, Some(writer)) => {
                 format!("#{reader} read {element} twice; #{writer} appended it once")
             }
@@ -151,7 +154,7 @@ impl<'a> KeyJudge<'a, '_> {
     fn incompatible(&mut self, longest: (usize, &[Element]), other: (usize, &[Element])) {
         let same = longest.1.iter().zip(other.1).take_while(|(a, b)| a == b).count();
         let why = format!(
-            "#{} read {} where #{} read {}, after {same} equal elements",
+            "the lists differ after {same} equal elements: #{} read {}, but #{} read {}",
             other.0,
             List(&other.1[same..]),
             longest.0,
@@ -160,7 +163,8 @@ impl<'a> KeyJudge<'a, '_> {
         self.report(Anomaly::IncompatibleOrders, vec![other.0, longest.0], why);
     }
 
-    /// Reports intermediate reads: the list ends with an element after which the same writer appended more to this key.
+    /// Reports intermediate reads. A read is intermediate if its list ends with an element that was not the writer's
+    /// last append to this key.
     fn intermediate_reads(
         &mut self,
         uses: &Uses<'a>,
@@ -179,14 +183,14 @@ impl<'a> KeyJudge<'a, '_> {
             };
             if not_last.contains(&last) {
                 let writer = writers[version - 1];
-                let why = format!("#{reader} read a list up to {last}, after which #{writer} appended more");
+                let why = format!("#{reader} read a list up to {last}, which is not the last append of #{writer}");
                 self.report(Anomaly::IntermediateRead, vec![reader, writer], why);
             }
         }
     }
 
-    /// Finds appends that no read has seen. Also checks that several appends of one transaction appear completely and
-    /// in order.
+    /// Returns the appends that no read has seen. Also checks that the appends of each transaction appear in the list
+    /// in order and without gaps.
     fn judge_appends(&mut self, uses: &Uses<'a>, elements: &[Element]) -> Vec<(usize, Element)> {
         let at: HashMap<Element, usize> = elements.iter().enumerate().map(|(at, e)| (*e, at)).collect();
         let mut unobserved = Vec::new();
@@ -205,7 +209,7 @@ impl<'a> KeyJudge<'a, '_> {
                     self.report(Anomaly::LostAppend, vec![writer], why);
                 }
                 if let Some((_, before)) = newest.filter(|(newest, _)| *newest > place) {
-                    let why = format!("{element} comes before {before}, although #{writer} appended it later");
+                    let why = format!("{element} precedes {before}, although #{writer} appended {before} first");
                     self.report(Anomaly::IncompatibleOrders, vec![writer], why);
                 }
                 newest = newest.max(Some((place, element)));

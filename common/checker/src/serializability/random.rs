@@ -368,7 +368,7 @@ fn large(count: u64, list: u64, open: u64) -> Vec<Transaction> {
     transactions
 }
 
-/// Time limit for one check. The check takes at most a second. A quadratic algorithm would take far longer than this
+/// Time limit for one check. A check normally takes at most 1 s, whereas a quadratic algorithm would far exceed this
 /// limit.
 const BOUND: std::time::Duration = std::time::Duration::from_secs(5);
 

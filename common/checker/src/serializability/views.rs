@@ -72,12 +72,13 @@ impl<'a> Views<'a> {
         views
     }
 
-    /// Marks transactions with an unknown outcome as committed if a committed transaction has read from them.
+    /// Marks each unknown-outcome transaction as committed if a committed transaction has read one of its appends.
     fn settle_unknown(&mut self, transactions: &[Transaction]) {
         let acknowledged = |t: &Transaction| t.outcome == TransactionOutcome::Committed;
         self.committed = transactions.iter().map(acknowledged).collect();
         let mut open: Vec<usize> = (0..transactions.len()).filter(|&t| self.committed[t]).collect();
-        // The longest list of each key that this loop has processed. Most lists are a prefix of it and can be skipped.
+        // For each key, the longest list that the loop has processed so far. The loop skips lists that are a prefix of
+        // this list, as most are.
         let mut looked_at: Vec<&[Element]> = vec![&[]; self.keys.len()];
         while let Some(reader) = open.pop() {
             for touch in &self.touches[reader] {

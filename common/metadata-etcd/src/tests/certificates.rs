@@ -28,7 +28,8 @@ fn reached(etcd: &Etcd, authority: &Path, own: Option<&Signed>) -> EtcdConfig {
     }
 }
 
-/// Checks that every call fails as unavailable, never with a missing lease, and that the reason contains these words.
+/// Checks that every call fails with `Unavailable` (never `NoSuchLease`), and that the error's reason contains all
+/// `words`.
 async fn is_refused(config: EtcdConfig, words: &[&str]) {
     let store = EtcdMetadata::new(config).unwrap();
     let reason = match store.get("/a").await {

@@ -81,8 +81,8 @@ async fn a_watch_continues_after_an_outage_and_a_compaction() {
 
     etcd.stop();
     etcd.start_again().await;
-    // Another client makes and compacts changes, possibly before the watch reconnects. The watch must deliver the
-    // latest state in either case.
+    // Another client changes the configuration twice, and then etcd's history is compacted. The watch may reconnect
+    // before or after the compaction. In both cases, it must deliver the latest configuration.
     let others = ClusterStore::open(Arc::new(etcd.metadata()), store.cluster_id().clone())
         .await
         .unwrap();

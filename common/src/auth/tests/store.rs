@@ -179,8 +179,8 @@ async fn a_restore_between_listing_and_watching_is_detected() {
 async fn tokens_stay_valid_while_the_store_is_empty_but_not_after_its_restore() {
     let world = World::new(true);
     let (metadata, _store) = world.followed().await;
-    // Restore a completely empty store. Without a cluster map it has no information about tokens, so the guard must
-    // keep accepting the known token.
+    // Restore a completely empty store. A store without a cluster map has lost all its data, so its missing tokens do
+    // not count as revoked. The guard must keep accepting the known token.
     metadata.restore(memory());
     tokio::time::sleep(Duration::from_secs(30)).await;
     world.until(true).await;

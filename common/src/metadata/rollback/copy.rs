@@ -55,15 +55,16 @@ impl StoreCopy {
     }
 
     /// Returns the pair (number of repairs, revision). The newer of two copies has the greater pair. The revision alone
-    /// is not enough: a forced repair can leave the store at a lower revision than the copy of a node that was down.
+    /// is not enough: after a forced repair, the store's revision can be lower than the revision in the copy of a node
+    /// that was down.
     pub(super) fn version(&self, keys: &Keys) -> (u64, Revision) {
         (count(self.get(&keys.repairs())), self.revision)
     }
 
     /// Merges two copies. The newer copy decides which keys exist.
     ///
-    /// For keys that stay writable during a rollback, the value with the higher revision wins. The exception is a
-    /// repair between the two copies: the group configurations in the older copy are then obsolete and ignored.
+    /// For keys that stay writable during a rollback, the value with the higher revision wins. Exception: if the newer
+    /// copy has seen more repairs, the older copy's group configurations are obsolete, and the merge ignores them.
     pub(super) fn merge(&self, keys: &Keys, other: &Self) -> Self {
         let (newer, older) = match other.version(keys) > self.version(keys) {
             true => (other, self),
@@ -76,8 +77,8 @@ impl StoreCopy {
             if is_group && is_before_repair {
                 continue;
             }
-            // Keep a key that only the older copy has if it was written during the rollback, for example by a node that
-            // joined. This excludes group keys, because groups cannot be created during a rollback.
+            // A key that the newer copy lacks is kept only if it was created during the rollback, for example by a node
+            // that joined. This never applies to group keys, because groups cannot be created during a rollback.
             let is_new = entry.mod_revision > newer.revision && !is_group;
             if is_new || newer.get(&entry.key).is_some() {
                 merged.put_newer(entry);

@@ -1,5 +1,5 @@
-//! Serves the metadata while the store is rolled back. Callers see the newest copy that a process has saved in the
-//! store, plus later changes.
+//! Serves the metadata while the store is rolled back. Callers see the newest metadata copy that a process has saved in
+//! the store, plus later changes.
 //!
 //! Groups must be able to fail over, and nodes must be able to start. Group configurations, claims of data directories
 //! and disk versions can therefore change. The store keeps the new values under `rollback/changes/`, and the repair
@@ -7,8 +7,8 @@
 //!
 //! A group's configuration can change only after all members of its in-sync set have reported their copies of the
 //! metadata, because any member may know a newer configuration. Otherwise, a node with an old copy could take over a
-//! group that has failed over since. Groups in `raft` and `paxos` are exempt once they have a primary. They elect the
-//! primary by votes, and the store holds only a copy of their configuration.
+//! group that has failed over since that copy was made. Groups in `raft` and `paxos` are exempt once they have a
+//! primary. They elect the primary by votes, and the store holds only a copy of their configuration.
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 
@@ -90,7 +90,7 @@ impl Rollback {
         }
         format!(
             "the metadata store was restored from an older state ({reason}); keyspaces, tokens and placement cannot \
-             change until `fulcrum metadata repair`"
+             change until you run `fulcrum metadata repair`"
         )
     }
 
@@ -219,7 +219,8 @@ impl Rollback {
     }
 
     /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Groups in `raft` and
-    /// `paxos` are exempt, because they assign their own versions, which show the newest configuration.
+    /// `paxos` are exempt. They assign their own configuration versions, so the version alone identifies the newest
+    /// configuration.
     async fn check_members(
         &self,
         store: &dyn Metadata,
@@ -254,7 +255,8 @@ impl Rollback {
         )))
     }
 
-    /// Watches the keys that can change during a rollback. The watch ends with an error when the mark changes.
+    /// Watches the keys that can change while the store is rolled back. The watch ends with an error when the record
+    /// that marks the store as rolled back ([`Mark`]) changes.
     pub(super) async fn watch(
         self: Arc<Self>,
         store: &dyn Metadata,

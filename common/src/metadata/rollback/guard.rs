@@ -28,8 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 /// Retry interval for writing the rollback mark to the store.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of attempts of one rollback check. The check starts over after each attempt to save a metadata copy
-/// in the store, whether this process or another one won.
+/// Maximum number of attempts of one rollback check. The check starts over each time it has tried to save a metadata
+/// copy in the store, even if another process saved its own copy first.
 const ATTEMPTS: u32 = 5;
 
 /// A metadata store that is checked for rollbacks.
@@ -132,8 +132,8 @@ impl GuardedMetadata {
 }
 
 impl GuardState {
-    /// Returns the current rollback, if there is one. First checks the store if this process has never checked it, or
-    /// if the rollback mark has changed.
+    /// Returns the current rollback, if there is one. If this process has never checked the store, or if the rollback
+    /// mark may have changed, runs [`Self::check`] first.
     async fn rollback(&self) -> Result<Option<Arc<Rollback>>, MetadataError> {
         let mode = lock(&self.mode).clone();
         match mode {
@@ -146,13 +146,13 @@ impl GuardState {
         }
     }
 
-    /// Lists all keys and compares them with this process's copy. If they show a rollback, saves the copy in the store
-    /// and marks the store as rolled back.
+    /// Lists all keys in the store and compares them with this process's copy of the metadata. If the comparison
+    /// reveals a rollback, saves the copy in the store and marks the store as rolled back.
     async fn check(&self) -> Result<Checked, MetadataError> {
         let _one = self.checking.lock().await;
         for _ in 0..ATTEMPTS {
-            // Read the copy before listing the store. Unless the store was rolled back, the listing is then at least as
-            // new as the copy.
+            // Read this process's metadata copy before listing the store. This order guarantees that the listing is at
+            // least as new as the copy, unless the store was rolled back.
             let known = lock(&self.memory).clone();
             let listing = self.store.list(&self.keys.root).await?;
             let (store, keys, now) = (&*self.store, &self.keys, listing.revision);
@@ -570,7 +570,8 @@ impl Metadata for GuardedMetadata {
         Ok(learned.boxed())
     }
 
-    /// Grants a lease and clears `must_register`, because a node requests a new lease whenever it registers.
+    /// Grants a lease. A node requests a new lease when it registers, so this call means that the node is registering
+    /// and `must_register` can be cleared.
     async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
         self.shared.must_register.store(false, Ordering::Relaxed);
         self.shared.store.grant_lease(ttl).await

@@ -7,11 +7,12 @@
 //! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`file`).
 //! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
 //!    A witness is a counter in the store. Each shard-node increments its own witness after every change that it has
-//!    seen. A witness reveals a rollback even if later writes have raised the store's revision above its old value, or
-//!    if the node was down in the meantime.
-//! 3. After a rollback, it saves its copy in the store and marks the store as rolled back (`saved`). All processes then
-//!    use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else is frozen. Every
-//!    process adds the changes to its own copy, so a second restore does not lose them.
+//!    seen. A witness reveals a rollback even if later writes have raised the store's revision above the revision
+//!    before the rollback, or if the node was down in the meantime.
+//! 3. When a process detects a rollback, it saves its copy in the store and marks the store as rolled back (`saved`).
+//!    All processes then use the saved copy (`frozen`). Groups can fail over and nodes can start, but everything else
+//!    is frozen. Every process adds the changes made during the rollback to its own copy, so a second restore does not
+//!    lose them.
 //! 4. [`Metadata::repair`] writes the saved copy back and removes the mark (`repair`).
 //!
 //! Limit: a node writes its copy to disk 200 ms after a change, or later if its disk is slow. If the store is rolled
@@ -178,9 +179,10 @@ impl Keys {
         Some(format!("{}{key}", self.root))
     }
 
-    /// Whether a change of this key must soon reach the node's on-disk copy of the metadata. False for internal keys
-    /// and disk versions. Disk versions can wait, because each node increments its disk version every 5 s. If a repair
-    /// restores an older version, the node records a higher one later.
+    /// Whether the node must save its copy of the metadata to disk soon after this key changes.
+    ///
+    /// False for internal keys and disk versions. An outdated disk version in the copy is harmless: if a repair puts it
+    /// back into the store, the node soon records a higher one. A node that writes does so every 5 s.
     fn is_important(&self, key: &str) -> bool {
         !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
     }

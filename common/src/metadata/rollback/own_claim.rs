@@ -1,10 +1,9 @@
-//! Keeps the revision of this node's data directory claim stable, as the node sees it, while the claim's value stays
-//! the same.
+//! Hides revision changes of this node's data directory claim from the node, as long as the claim's value is unchanged.
 //!
-//! A node makes every transaction conditional on the revision of its claim. A repair writes the claim again, with the
-//! same value and a new revision. The revision also changes when another process saves a newer copy during a rollback.
-//! The node must not mistake such a change for a claim by another process. As long as the value is the same, the node
-//! therefore sees the revision that it read first.
+//! A node makes every transaction conditional on the revision of its claim. A repair rewrites the claim, which keeps
+//! its value but gets a new revision. The revision also changes when another process saves a newer metadata copy during
+//! a rollback. The node must not mistake such a change for a claim by another process. The node therefore keeps seeing
+//! the revision that it read first, until the value changes.
 
 use super::super::{Compare, KeyValue, Op, Revision};
 use bytes::Bytes;

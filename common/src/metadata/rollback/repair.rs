@@ -5,8 +5,8 @@
 //! all processes still read the saved copy. The last transaction removes the mark, and the repaired state takes effect
 //! at once.
 //!
-//! During the repair, a key with a lease ([`Keys::repairing`]) blocks all changes by other processes. An interrupted
-//! repair has no effect. Changes are possible again when the lease expires, and the repair can be repeated.
+//! During the repair, a leased key ([`Keys::repairing`]) blocks all changes by other processes. An interrupted repair
+//! has no effect. When its lease expires, other processes can make changes again, and the repair can be repeated.
 
 use super::super::{Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use super::copy::StoreCopy;

@@ -27,8 +27,8 @@ pub(super) struct Mark {
     parts: usize,
     /// The store's revision when the copy was saved.
     pub(super) base: u64,
-    /// The revision that callers see in place of `base`, so that revisions never appear to decrease. No caller had seen
-    /// a higher revision when the copy was saved.
+    /// The revision that callers see when the store is at revision `base`. This translation ensures that revisions
+    /// never appear to decrease. When the copy was saved, no caller had seen a revision above this one.
     pub(super) shown: u64,
     /// A description of the evidence for the rollback.
     pub(super) reason: String,
@@ -120,8 +120,8 @@ pub(super) async fn save(
     let (id, encoded) = (random_u64(), copy.encode());
     let prefix = keys.saved(id);
     let parts = encoded.chunks(PART_BYTES);
-    // Compute the highest revision that callers may have seen. A process that has not detected the rollback may have
-    // seen revisions up to `now`.
+    // Compute the highest revision that callers may have seen. A process that has not detected the rollback reads the
+    // store directly, so it may have seen revisions up to `now`.
     let seen = replaced.map_or(now, |saved| saved.mark.shown(now));
     let mark = Mark {
         format: FORMAT,

@@ -73,7 +73,7 @@ impl Node {
         self.record(keyspace, ConfigVersion::ZERO, epoch, members).await
     }
 
-    /// As [`Self::take_over`], for a group that has elected its primary by votes.
+    /// Like [`Self::take_over`], but records the result of an election in a `raft` or `paxos` group.
     async fn record_election(&self, keyspace: &str, epoch: u64, voters: &[u64]) -> Result<CasResult, StoreError> {
         let version = ConfigVersion::first_of(Epoch(epoch));
         self.record(keyspace, version, epoch, voters).await
@@ -105,7 +105,8 @@ impl Node {
     }
 }
 
-/// Waits until the node's copy on disk and its witness include all changes.
+/// Waits until the node has written all metadata changes to its on-disk copy and has updated its witness counter in the
+/// store.
 async fn kept(metadata: &EmbeddedMetadata, data_dir: &Path) {
     let keys = Keys::of(&cluster());
     for _ in 0..1000 {
@@ -125,8 +126,8 @@ async fn kept(metadata: &EmbeddedMetadata, data_dir: &Path) {
     panic!("the node does not keep its copy");
 }
 
-/// Returns a restored store. It has the keyspace `old`. The keyspace `late` was created after the snapshot, so only the
-/// copy in `data_dir` has it.
+/// Returns a store that was restored from a snapshot and contains the keyspace `old`. The keyspace `late` was created
+/// after the snapshot, so it exists only in the node's metadata copy in `data_dir`.
 async fn restored(data_dir: &Path) -> (TempDir, EmbeddedMetadata) {
     let directory = tempfile::tempdir().unwrap();
     let metadata = open(directory.path());
@@ -313,7 +314,7 @@ async fn a_restored_store_assigns_other_ids() {
     assert_eq!(ids.len(), 2, "{ids:?}");
 }
 
-/// Waits until the copy on disk has this epoch of the group.
+/// Waits until the node's on-disk metadata copy shows `group` in `epoch`.
 async fn kept_epoch(data_dir: &Path, group: GroupId, epoch: u64) {
     let key = format!("/fulcrum/test/groups/{}/configuration", group.0);
     for _ in 0..500 {
@@ -413,8 +414,8 @@ async fn a_node_with_an_old_copy_cannot_take_over_before_the_other_members_repor
     let second = Node::start(&metadata, NodeId(2), new.path()).await;
     let (_, newest) = second.group("late").await;
     assert_eq!((newest.epoch, newest.primary), (Epoch(2), Some(NodeId(2))));
-    // The second node's newer copy has changed the rollback mark. The first node must notice this and eventually return
-    // the newest configuration.
+    // The second node has saved its newer metadata copy in the store, which changed the rollback mark. The first node
+    // must notice the new mark and eventually return the newest configuration.
     for _ in 0..500 {
         if first
             .store

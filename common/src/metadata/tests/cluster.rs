@@ -54,8 +54,8 @@ async fn a_new_keyspace_and_its_configurations_appear_together() {
             (config.epoch, config.primary, config.in_sync.len()),
             (Epoch::ZERO, None, 0)
         );
-        // In a new group, the replica at position `(group id - 1) % 3` campaigns first. It must be the preferred
-        // primary, which the map lists first.
+        // The replica at position `(group id - 1) % 3` of a new group campaigns first. That replica must be the
+        // preferred primary, which is the group's first replica in the map.
         let first = config.replicas[(group.0 - 1) as usize % 3];
         assert_eq!(first, map.replicas(group)[0]);
         let replicas: BTreeSet<NodeId> = config.replicas.iter().copied().collect();

@@ -218,8 +218,8 @@ async fn new_groups_avoid_dead_and_drained_nodes() {
     for group in map.groups().values() {
         assert!(!group.replicas.contains(&NodeId(2)) && !group.replicas.contains(&NodeId(4)));
     }
-    // With nodes 4 and 5 drained, placement must fall back to a dead node, because drained nodes never receive
-    // replicas.
+    // Nodes 4 and 5 are both drained after this call, and drained nodes never receive replicas. Placement must
+    // therefore fall back to a dead node.
     here.store.set_drained(NodeId(5), true).await.unwrap();
     let (id, map) = here.store.create_keyspace("b", one_group()).await.unwrap();
     for group in map.groups_of(id) {

@@ -156,7 +156,8 @@ async fn the_first_change_of_a_map_in_format_1_splits_it() {
     for name in ["a", "b"] {
         assert_eq!(map.keyspace_by_name(name), old.keyspace_by_name(name));
     }
-    // The watch must first report the map that was split into parts: a new version with the same content.
+    // The first event of the watch must be the map converted to format 2 (split into parts). This map has a new version
+    // but unchanged content.
     let ClusterEvent::Map(split) = next(&mut events).await else {
         panic!("the watch must report a map")
     };
@@ -181,8 +182,8 @@ async fn the_restart_of_a_known_node_does_not_split_the_map() {
 async fn parts_of_an_interrupted_split_have_no_effect() {
     let (metadata, store) = with_whole_map().await;
     let old = store.load_map().await.unwrap();
-    // Write two stale parts, as an interrupted split would leave them. Part 1 differs from the map, and part 3 belongs
-    // to a keyspace that was dropped later.
+    // Write two stale parts, as an interrupted conversion to format 2 would leave them. The part of keyspace 1 differs
+    // from the map. The part of keyspace 3 is left over from a dropped keyspace.
     for keyspace in [1, 3] {
         put(&metadata, &part(keyspace), r#"{"format":1,"name":"stale"}"#).await;
     }

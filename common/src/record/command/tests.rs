@@ -56,7 +56,8 @@ fn sample() -> WriteRequest {
     )
 }
 
-/// A single write request, and a list in which every second request has an idempotency key.
+/// Returns two sample write commands: one with a single request, and one with several requests. In the latter, every
+/// other request has an idempotency key.
 fn writes() -> [Command; 2] {
     let WriteRequest { idempotency, ops, .. } = sample();
     let one = |(number, op): (usize, WriteOp)| WriteRequest::new(idempotency.filter(|_| number % 2 == 0), vec![op]);

@@ -155,7 +155,7 @@ pub enum Observation {
     TransactionAbandoned {
         /// The transaction.
         id: TransactionId,
-        /// Number of participants that have not confirmed the decision to this coordinator.
+        /// Number of participants that have not confirmed to this coordinator that they applied the decision.
         unresolved: usize,
     },
 }

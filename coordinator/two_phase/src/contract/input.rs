@@ -14,8 +14,8 @@ pub enum Input {
     /// Time has passed. Ticks must come at least every quarter of [`Options::heartbeat`](super::Options).
     Tick,
     /// A client requests a commit. If the same attempt is already in flight at this coordinator, the request waits for
-    /// that attempt's outcome. A request with the same id but another fingerprint is a different transaction, and the
-    /// groups reject at least one of the two.
+    /// that attempt's outcome. Two requests with the same transaction id but different fingerprints are different
+    /// transactions, and the groups reject at least one of them.
     Commit {
         /// The id of the request.
         request: RequestId,
@@ -32,8 +32,9 @@ pub enum Input {
         id: TransactionId,
         /// The keys by group. Not empty.
         parts: Vec<PlannedRead>,
-        /// Whether all values must come from one consistent snapshot. A consistent read takes two rounds. The core
-        /// repeats both until the second validates the first or the deadline passes. Any other read takes one round.
+        /// Whether all values must come from one consistent snapshot. A consistent read takes two rounds: the first
+        /// reads the values, and the second checks that they are unchanged. The core repeats both rounds until the
+        /// check succeeds or the deadline passes. Any other read takes one round.
         consistent: bool,
         /// When the client stops waiting.
         deadline: Mono,
@@ -44,8 +45,8 @@ pub enum Input {
         request: RequestId,
         /// The transaction.
         id: TransactionId,
-        /// Groups that may be the home group. The real home group must be among them. The core queries all of them and
-        /// combines their answers. With `settle`, there must be exactly one group.
+        /// Candidates for the transaction's home group, which must be among them. The core queries all candidates and
+        /// combines their answers. If `settle` is set, there must be exactly one candidate.
         places: Vec<Participant>,
         /// Aborts the transaction with this cause unless it is decided, so that the outcome is definite.
         settle: Option<AbortCause>,

@@ -18,8 +18,8 @@ pub struct Options {
     /// How long the coordinator keeps working on a transaction after it has responded to the client. After that time,
     /// the home group finishes the transaction.
     pub linger: Duration,
-    /// Number of resolved transactions at which the coordinator sends `Forget` to their home group at once. A smaller
-    /// batch waits for the next tick.
+    /// Batch size for `Forget`. The coordinator sends `Forget` to a home group immediately once this many resolved
+    /// transactions are queued for it. A smaller batch waits for the next tick.
     pub forget_batch: usize,
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,

@@ -57,7 +57,8 @@ pub struct Simulation {
     /// The groups that store each counter.
     counters: Vec<Vec<u64>>,
     plans: Vec<Plan>,
-    /// Transactions whose condition holds whenever their read is valid. They must never report a failed condition.
+    /// Transactions built so that their condition can fail only if their read is stale. The coordinator must never
+    /// report a failed condition for them.
     tests: BTreeSet<TransactionId>,
     requests: BTreeMap<RequestId, Request>,
     /// Delayed commits, each with the time at which to send it.
@@ -263,9 +264,9 @@ impl Simulation {
         }
     }
 
-    /// Builds a transaction that reads a counter in one group, with the condition that a second group stores the same
-    /// value. The condition therefore holds whenever the read is valid. The transaction writes a key that no
-    /// transaction reads.
+    /// Builds a transaction that reads a counter in one group and has a condition on a second group's copy of that
+    /// counter. The condition requires the value that was read, so it holds whenever the read is valid. The transaction
+    /// writes a key that no transaction reads.
     fn test_plan(&mut self) -> Option<Plan> {
         let counter = 1 + self.rng.index(self.counters.len() - 1);
         let groups = self.counters.get(counter)?.clone();
@@ -467,8 +468,8 @@ impl Simulation {
         let mut plan = self.plan();
         self.counters = all;
         self.plans = known;
-        // `plan` ran with `counters` reduced to this one counter, so it used the key of counter 0. Replace that key
-        // with this counter's real key.
+        // The call to `plan` above saw a `counters` list with only this counter, so it used the key of counter 0.
+        // Replace that key with this counter's real key.
         for planned in &mut plan.parts {
             let key = key(counter);
             let group = self.world.groups.get(&planned.participant.group.0);

@@ -47,12 +47,12 @@ pub struct Group {
     pub me: Participant,
     pub up: bool,
     pub index: u64,
-    /// How far the group's replicated time runs ahead, in milliseconds.
+    /// How far the group's replicated time is ahead of the simulation's clock, in milliseconds.
     pub ahead_ms: u64,
     pub max_age_ms: u64,
     pub values: BTreeMap<Bytes, (Version, Option<Bytes>)>,
     pub records: BTreeMap<TransactionId, Record>,
-    /// Transactions for which the group has a call in flight.
+    /// Transactions about which this group has a call to another group in flight.
     pub asking: BTreeSet<TransactionId>,
     /// For each transaction that this home group committed, the participants that have not confirmed the decision.
     pub unresolved: BTreeMap<TransactionId, BTreeSet<Participant>>,
@@ -90,7 +90,8 @@ impl Group {
         now_ms + self.ahead_ms > id.begun_at_ms + self.max_age_ms
     }
 
-    /// Deletes old records.
+    /// Deletes the records of transactions that are older than the maximum transaction age. Keeps prepared transactions
+    /// and unresolved commits.
     pub fn sweep(&mut self, now_ms: u64) {
         let time = now_ms + self.ahead_ms;
         let max_age = self.max_age_ms;

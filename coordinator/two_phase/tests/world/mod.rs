@@ -180,7 +180,8 @@ impl World {
         }
     }
 
-    /// Delivers the response to the caller. Without a response, the caller receives `UNKNOWN`.
+    /// Delivers the response of the call at index `at` to its caller. If the call has no response, the caller receives
+    /// `UNKNOWN`.
     pub fn pass(&mut self, at: usize) {
         if at >= self.flights.len() {
             return;
@@ -383,7 +384,8 @@ impl World {
         }
     }
 
-    /// Reads keys. For intents, it looks up the decision at their home groups.
+    /// Reads keys in group `number`. If a key has an intent, looks up the decision in the home group of the intent's
+    /// transaction.
     fn read(&mut self, number: u64, keys: &[bytes::Bytes]) -> Outcome {
         let group = self
             .groups

@@ -19,7 +19,8 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\
 const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0";
 const ALERT: u8 = 0x15;
 
-/// Accepts any server certificate. These tests check how servers treat their callers.
+/// A certificate verifier that accepts any server certificate, because the tests check only how servers treat their
+/// callers.
 #[derive(Debug)]
 struct Credulous;
 
@@ -129,8 +130,8 @@ impl TlsConnection {
     }
 }
 
-/// Sends `said` in plain text. Checks that the server answers with a bare TLS alert or nothing, and closes the
-/// connection.
+/// Sends the bytes in `said` without TLS. Checks that the server closes the connection, and that it sends nothing
+/// before that except an optional TLS alert.
 pub async fn is_closed_by_server(address: &str, said: &[u8]) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(said).await.unwrap();

@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Starts a shard-node, which may belong to another cluster.
+    /// Starts a shard-node for the cluster named `cluster`, which need not be the test's own cluster.
     pub fn shard_node(&self, node: usize, cluster: &str, data_dir: &Path, listen: &str) -> Service {
         let mut arguments = self.shared(cluster);
         let data_dir = data_dir.display().to_string();
@@ -357,7 +357,7 @@ impl World {
         self.router_address = self.router.as_ref().unwrap().address();
     }
 
-    /// Returns whether every node is ready, so that the next one may be stopped.
+    /// Returns whether every node is ready. A rolling restart waits for this before it stops the next node.
     pub fn all_ready(&self) -> bool {
         self.probed.iter().all(|probed| probe(probed, "/readyz").0 == 200)
     }

@@ -79,8 +79,8 @@ pub enum LogChange {
         /// First index to remove.
         from: Index,
     },
-    /// Removes the oldest log entries. The state machine's stored state must durably include their effects by the time
-    /// this write is durable.
+    /// Removes the oldest log entries. The runner may report this write as durable only when the state machine has
+    /// durably stored the effects of those entries.
     Compact {
         /// Position of the last entry to remove.
         through: LogPosition,
@@ -99,8 +99,8 @@ pub enum LogChange {
     },
     /// Records lost entries. The core emits this write before the write that removes the entries from the log.
     Diverged(Divergence),
-    /// Records that no write was acknowledged in this epoch. The primary of an earlier epoch must then report the
-    /// losses.
+    /// Records that no write was acknowledged in this epoch. The primary of an earlier epoch is therefore responsible
+    /// for reporting the lost writes.
     EmptyEpoch {
         /// The empty epoch.
         epoch: Epoch,
@@ -125,8 +125,8 @@ pub enum LogChange {
         transfer: TransferId,
         /// Position, time and history of the snapshot.
         meta: SnapshotMeta,
-        /// The new hard state. Its commit index and its epochs are wrong for the old log, so it must not become durable
-        /// before the snapshot.
+        /// The new hard state. Its commit index and epoch starts describe the snapshot, not the old log. The hard state
+        /// must therefore not become durable before the snapshot does.
         hard_state: HardState,
     },
     /// Deletes the state and the log, because this replica has committed entries that the surviving history lacks. The
@@ -257,8 +257,9 @@ pub enum Effect {
         /// them.
         recheck_before: Option<Mono>,
     },
-    /// Answer each of these proposals with its outcome as soon as it is applied. They resolve in-doubt transactions, so
-    /// they do not need `min_in_sync` replicas (rule 6). Earlier proposals that do need them stay unanswered.
+    /// Answer only the proposals in `at`, each as soon as its entry is applied. They resolve in-doubt transactions, so
+    /// they may be answered even if fewer than `min_in_sync` replicas have them (rule 6 in the `ordered` module). Other
+    /// proposals keep waiting, even if they are earlier in the log.
     AcknowledgeAlone {
         /// Indexes of the proposals, in ascending order.
         at: Vec<Index>,

@@ -82,8 +82,9 @@ pub enum ReadWanted {
     Linearizable,
     /// The read is at most this stale.
     Bounded(Duration),
-    /// The read sees at least this position, in a history that contains it. Without a position, the read is as strict
-    /// as [`ReadWanted::Linearizable`], because the client may have written something without learning its position.
+    /// The read must see at least this log position, on a replica whose history contains the position. `None` makes the
+    /// read as strict as [`ReadWanted::Linearizable`], because the client may have made a write without learning the
+    /// write's position.
     Session(Option<LogPosition>),
     /// Any state that the replica has applied.
     Eventual,
@@ -205,8 +206,8 @@ pub enum Input {
     /// Forces this replica to become primary, although it is not in the in-sync set. An operator may request this only
     /// if no member of the set can return with its data. Acknowledged writes can be lost.
     ForcePromotion {
-        /// Version of the configuration in which all in-sync members are known to have lost their data. The core
-        /// ignores the input if the current configuration has another version.
+        /// Version of the configuration for which the caller has checked that all in-sync members lost their data. The
+        /// core ignores the input if the current configuration has another version.
         checked: ConfigVersion,
     },
 }

@@ -3,7 +3,7 @@
 use fulcrum_types::{BootId, ConfigVersion, DataId, Epoch};
 
 /// Header of every message. Identifies the sender's epoch, configuration, incarnation and data, so that outdated
-/// messages do not count (rule 4).
+/// messages can be recognised (rule 4 in [`crate::ordered`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// The sender's epoch.
@@ -16,8 +16,8 @@ pub struct Header {
     pub boot: BootId,
     /// Identity of the sender's data.
     pub data: DataId,
-    /// The sender's wall clock, in milliseconds since the Unix epoch. Anchors replicated time, and reveals a wrong
-    /// clock (rule 11).
+    /// The sender's wall clock, in milliseconds since the Unix epoch. The recipient uses it to keep replicated time
+    /// close to real time and to detect a wrong clock (rule 11).
     pub wall_ms: u64,
 }
 

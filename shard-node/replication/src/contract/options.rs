@@ -67,8 +67,8 @@ pub struct Options {
     /// How long writes in flight wait for the in-sync set to grow back to `min_in_sync`. After this time, they are
     /// answered UNKNOWN. Reads wait equally long for a lease or a confirming round.
     pub acknowledge_within: Duration,
-    /// Interval between retries of configuration changes, metadata reads and probes of peers. It is also the delay
-    /// between the campaigns of candidates with consecutive ranks.
+    /// Interval between retries of configuration changes, metadata reads and probes of peers. It also staggers
+    /// elections: each candidate campaigns this long after the candidate ranked before it.
     pub retry_after: Duration,
     /// Initial minimum pause between two failovers of the group. The pause doubles if the next failover happens within
     /// twice the current pause. A replica skips the pause if the primary's node has no lease at the metadata store.
@@ -77,7 +77,8 @@ pub struct Options {
     pub failover_pause_max: Duration,
     /// Maximum size of the entries in one message, in bytes. A larger single entry is sent alone.
     pub append_bytes: usize,
-    /// Limit for the entries that were sent to one peer and not acknowledged, in bytes. One message can exceed it.
+    /// Limit for the total size of the entries that were sent to one peer and not acknowledged, in bytes. The limit is
+    /// checked before each message is sent, so the total can exceed it by up to one message.
     pub in_flight_bytes: usize,
     /// How many bytes of applied entries the log retains for lagging peers. A peer that lags further receives a
     /// snapshot.
@@ -139,7 +140,7 @@ impl Options {
     pub fn validate(&self) -> Result<(), String> {
         if self.grace <= self.stretched(self.lease) {
             return Err(format!(
-                "grace ({:?}) must exceed lease x (1 + drift) ({:?}): otherwise two primaries could serve at once",
+                "grace ({:?}) must exceed lease x (1 + drift) = {:?}; otherwise two primaries could serve at once",
                 self.grace,
                 self.stretched(self.lease)
             ));
@@ -151,7 +152,7 @@ impl Options {
             ));
         }
         if self.min_in_sync == 0 {
-            return Err("min_in_sync must be at least 1, because it includes the primary".into());
+            return Err("min_in_sync must be at least 1, because the primary counts as an in-sync replica".into());
         }
         Ok(())
     }

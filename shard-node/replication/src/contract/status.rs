@@ -19,10 +19,10 @@ pub struct HardState {
     /// The last epoch in which this replica voted, and the candidate that it voted for. `raft` and `paxos` only.
     pub voted: Option<(Epoch, NodeId)>,
     /// The last epoch that this replica led. After a restart, the replica cannot lead that epoch again (rule 3). The
-    /// value is 0 if the replica led no epoch, or has no losses of that epoch left to report.
+    /// value is 0 if the replica never led, or if it no longer has to report lost writes of that epoch.
     pub led: Epoch,
-    /// The newest epoch that began by a forced start, or 0 if there is none. A forced start that this replica has not
-    /// completed yet also counts (rule 5).
+    /// The epoch of the latest forced start, or 0 if there was none. While this replica's own forced start is still in
+    /// progress, this is the epoch that the forced start will begin (rule 5).
     ///
     /// The replica that begins this epoch opens a loss certificate, even if it crashes and restarts first. Replicas
     /// that rejoin later record which of their entries the new history lacks.

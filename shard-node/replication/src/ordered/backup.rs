@@ -22,8 +22,8 @@ pub(super) struct Backup {
     pub(super) held: Index,
     /// The primary's commit index, as last reported in this epoch.
     pub(super) leader_commit: Index,
-    /// `heartbeat_ack` is the newest reading of the primary's clock received in this epoch. `round` is the newest
-    /// confirming round.
+    /// `heartbeat_ack` is the newest reading of the primary's clock that this replica has received in this epoch.
+    /// `round` is the number of the newest confirming round that it has received.
     pub(super) heartbeat_ack: Option<Mono>,
     pub(super) round: u64,
     /// End of the promise not to take over, on this node's clock.
@@ -34,8 +34,8 @@ pub(super) struct Backup {
     /// End of the election timeout. Until then, this replica waits for a heartbeat even if no promise prevents it from
     /// campaigning.
     pub(super) election_timeout_until: Mono,
-    /// A reading of the primary's clock, taken when the primary had no lease. The primary has released this replica's
-    /// promises not to take over for all heartbeats up to this reading.
+    /// A reading of the primary's clock, taken when the primary had no lease. This replica's promise not to take over
+    /// no longer applies to heartbeats that were sent up to that reading.
     pub(super) released: Option<Mono>,
     pub(super) staleness: Staleness,
     pub(super) incoming: Option<Incoming>,
@@ -46,8 +46,9 @@ pub(super) struct Backup {
 
 impl Backup {
     /// Creates the state at startup. The replica waits one `grace` before it campaigns, because it may have promised
-    /// not to take over before the restart. It skips the wait if it led the newest epoch that it knows. It cannot have
-    /// promised since then, because a replica persists a newer epoch before it promises.
+    /// not to take over before the restart. The replica skips the wait if it was the primary of its newest stored
+    /// epoch. In that case it has made no later promise, because a replica persists a new epoch before it promises
+    /// anything in that epoch.
     pub(super) fn after_start(options: &Options, hard: &HardState, me: Member, now: Mono) -> Self {
         let c = &hard.configuration;
         let led_last =
@@ -169,8 +170,8 @@ impl OrderedReplica {
             self.hard.forced = heartbeat.forced;
             self.persist_hard_state(effects);
         }
-        // Record the primary's commit index even if the entries are rejected. If this replica becomes primary, it then
-        // knows how many entries it lacks.
+        // Record the primary's commit index even if the entries are rejected. If this replica becomes primary later,
+        // that index tells it how many committed entries it lacks.
         self.backup.leader_commit = self.backup.leader_commit.max(commit);
         if self.lacks_acknowledged(header, previous, commit, heartbeat) {
             self.give_up_data_id(effects);
@@ -197,10 +198,10 @@ impl OrderedReplica {
             self.append(fresh.to_vec(), effects);
         }
         self.backup.matched = self.backup.matched.max(through);
-        // Decide whether this log provably holds every entry that this replica has acknowledged. Reaching the commit
-        // index is proof only if the log contains an entry of this epoch. Before that, the commit index can be lower
-        // than the index that the previous primary acknowledged. A message addressed to an earlier incarnation of this
-        // replica is no proof, because that incarnation may have acknowledged more entries after the message was sent.
+        // Set `confirmed` if this message proves that the log holds every entry that this replica ever acknowledged.
+        // The log must reach the commit index and contain an entry of this epoch. Without such an entry, the commit
+        // index can be lower than what the previous primary acknowledged. The message must also be addressed to this
+        // incarnation, because an earlier incarnation may have acknowledged more entries after the message was sent.
         let of_this_epoch = self.log.epoch_at(through) == Some(self.hard.epoch);
         let is_current = heartbeat.returned_boot == self.boot && through >= heartbeat.acknowledged;
         self.confirmed |= of_this_epoch && is_current && through >= commit;

@@ -21,8 +21,8 @@ pub struct HeartbeatClocks {
     /// The group's replicated time when the primary sent the message, if the primary knows it. The backup sets its own
     /// replicated time to this value (rule 11).
     pub time: Option<ReplicatedTime>,
-    /// Set if the primary cannot get a lease. The heartbeat then asks the backup for no promise, and releases the
-    /// backup's promises not to take over for all earlier heartbeats.
+    /// Set if the primary cannot get a lease. Such a heartbeat does not ask the backup to promise not to take over. It
+    /// also releases the backup from the promises that it made for earlier heartbeats.
     pub unleased: bool,
     /// Highest index that the recipient has acknowledged as durable in this epoch, in any incarnation. If the
     /// recipient's log is shorter, its disk has reverted to an older copy.
@@ -68,7 +68,9 @@ pub enum Body {
     Acknowledge {
         /// Highest index that is durable on the backup and matches the primary's log of this epoch.
         persisted: Index,
-        /// Highest index that matches the primary's log of this epoch, durable or not.
+        /// Highest index that every member of the in-sync set has on disk. No replica compacts its log beyond this
+        /// index. Replicas thus keep every entry that a later primary might lack, and can list those entries in a loss
+        /// certificate.
         matched: Index,
         /// Last applied index.
         applied: Index,
@@ -131,13 +133,14 @@ pub enum Body {
         /// Whether the sender's disk works, so that it can follow a primary.
         healthy: bool,
     },
-    /// Candidate to voters: asks for their votes in the epoch of the header. `raft` and `paxos` only, like the following
-    /// three messages.
+    /// Candidate to voters: asks for their votes in the epoch of the header. `raft` and `paxos` only, like the
+    /// following three messages.
     RequestVote {
         /// End of the candidate's log. All of it is durable.
         last: LogPosition,
-        /// Set in a planned hand-over: the time at which the old primary gave up its lease, on that primary's clock. It
-        /// releases the voter's promises for the previous epoch's heartbeats up to this time.
+        /// Set in a planned hand-over: the time at which the old primary gave up its lease, on that primary's clock.
+        /// When a voter acknowledges a heartbeat, it promises not to help replace the primary during the grace period.
+        /// This field releases the voter from the promises that it made for heartbeats sent up to this time.
         given_up_at: Option<Mono>,
     },
     /// Voter to candidate: the voter has durably voted for the candidate in the epoch of the header.
@@ -160,8 +163,9 @@ pub enum Body {
         /// Consecutive entries.
         entries: Vec<Entry>,
     },
-    /// Primary to a replica that was removed from the group: the committed history. The recipient compares this history
-    /// with its own log. It records the lost acknowledged entries before its node deletes its data.
+    /// Primary to a replica that was removed from the group: the committed history. The recipient records which
+    /// acknowledged entries of its own log are missing from this history. It does so before its node deletes the
+    /// replica's data.
     History {
         /// Position of the last committed entry.
         committed: LogPosition,
@@ -171,7 +175,7 @@ pub enum Body {
     /// Primary to its chosen successor: the primary has given up its lease, and the successor should take over now
     /// (rule 7).
     TakeOver {
-        /// End of the log. The successor must have it on disk.
+        /// Position of the primary's last log entry. The successor must have this entry on disk.
         last: LogPosition,
         /// When the primary gave up its lease, on the primary's clock. The successor's promises not to take over end
         /// for heartbeats sent up to this time, but not for later heartbeats.

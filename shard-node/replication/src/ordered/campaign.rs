@@ -25,7 +25,7 @@ pub(super) struct Campaign {
     pub(super) forced: bool,
     pub(super) probing: Option<Probing>,
     pub(super) deferrals: u32,
-    /// The peers with working disks that answered the probe. Set only if too few peers answered; otherwise `None`.
+    /// Set only if too few peers answered the probe. Contains the peers that did answer and reported a working disk.
     pub(super) reached: Option<BTreeSet<NodeId>>,
     /// Set if a peer with a shorter log has sent a probe. This replica then campaigns at once, without the delay that
     /// its candidate rank imposes.
@@ -241,9 +241,9 @@ impl OrderedReplica {
     /// Log positions that other replicas have reported within the last two `grace` periods. Empty while there is a
     /// primary.
     ///
-    /// Without a primary, each replica reports once per `grace`, so two periods tolerate one lost report. Older reports
-    /// are ignored. Their sender may have received more entries since, if it stayed connected to the primary longer
-    /// than this replica did.
+    /// While there is no primary, each replica reports once per `grace`, so a window of two periods tolerates one lost
+    /// report. Older reports are ignored because they may be outdated: their sender may have stayed connected to the
+    /// primary longer than this replica and received more entries.
     pub(super) fn probed(&self, now: Mono) -> Vec<ProbedReplica> {
         if self.primary.is_some() || now < self.backup.election_timeout_until {
             return Vec::new();
@@ -319,8 +319,8 @@ impl OrderedReplica {
             // this epoch gets a loss certificate too.
             self.hard.forced = next.epoch;
         }
-        // Clear `forced` if another replica won the epoch. If that replica's start was also forced, its next heartbeat
-        // sets `forced` again.
+        // Clear `forced` if another replica won the epoch that this replica wanted to force. If the winner also used a
+        // forced start, its next heartbeat sets `forced` again.
         let began = (current.epoch.next()..=next.epoch).contains(&self.hard.forced);
         let is_lost = began && !is_won;
         // Never cancel the forced start in `raft` and `paxos`. These groups change their configuration without the

@@ -2,18 +2,19 @@
 //!
 //! - The new primary opens the certificate. The extent of the loss is unknown at that time.
 //! - A replica with a diverged log records the lost entries on disk before it removes them ([`LogChange::Diverged`]).
-//! - An old primary that lost nothing writes an empty record. The record of an old primary is complete, because its log
-//!   has every entry that it acknowledged. Records of other replicas can be incomplete.
+//! - An old primary that lost nothing writes an empty record. The record of an old primary is always complete, because
+//!   its log has every entry that it acknowledged. Records of other replicas can be incomplete.
 //!
 //! # Empty epochs
-//! An epoch acknowledged nothing if its winner never led it or never had a lease. The primary of the preceding epoch
-//! must then report the losses instead ([`fulcrum_types::LossReports`]). Three records show that an epoch is empty:
+//! An epoch is empty if no write was acknowledged in it, because its elected primary never led or never had a lease.
+//! The primary of the preceding epoch must report the losses in that case ([`fulcrum_types::LossReports`]). Three
+//! records show that an epoch is empty:
 //!
 //! - The winner records that it never led the epoch, as soon as a newer one begins ([`LogChange::EmptyEpoch`]).
 //! - A winner that never learned of its election records which epochs it missed ([`LogChange::EpochNeverLed`]). The
 //!   next certificate names the winner.
-//! - The next primary records the epoch as empty if it was a member in that epoch and acknowledged no heartbeat. The
-//!   epoch's primary could not get a lease without that member's promise.
+//! - The next primary records the epoch as empty if that replica was in the epoch's in-sync set and acknowledged no
+//!   heartbeat. Without its promise, the empty epoch's primary could not get a lease.
 //!
 //! # Entries below the commit index
 //! If committed entries are lost, the replica's state machine also contains their effects. The replica then deletes its
@@ -24,9 +25,9 @@
 //! primary removes it from the set. The replica deletes its state only after that removal.
 //!
 //! # Replaced replicas
-//! A replica that was removed from the group while it was down is not a peer of any primary. It probes the other
-//! replicas, like every replica without a primary. The primary answers with the committed history ([`Body::History`]).
-//! The replica records its losses before its node deletes the data.
+//! If a replica is removed from the group while it is down, no primary contacts it after its restart. The replica
+//! therefore probes the other replicas, as every replica without a primary does. The primary answers with the committed
+//! history ([`Body::History`]). The replica records its losses before its node deletes the data.
 
 use super::body::Body;
 use super::core::OrderedReplica;
@@ -48,8 +49,8 @@ impl OrderedReplica {
         self.hard.configuration.may_have_lost(epoch, self.options.mode)
     }
 
-    /// Opens a loss certificate if this replica has won the epoch of `next` and entries may be lost. The certificate
-    /// becomes durable before the new configuration does, so a crash cannot lose the identity of the deposed primary.
+    /// Opens a loss certificate if this replica has won the epoch of `next` and entries may have been lost. The
+    /// certificate is written before the new configuration, so that the deposed primary is still known after a crash.
     ///
     /// Nothing can be lost if the group had no primary, if the old primary handed over, or if this replica led the old
     /// epoch itself.
@@ -105,9 +106,11 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that this replica led none of the epochs that it missed between the current epoch and `next.epoch`. The
-    /// replica may have won the first missed epoch without learning of its win. In that case, this record is the only
-    /// one that names the deposed primary.
+    /// Records that this replica led none of the epochs that it missed between the current epoch and `next.epoch`.
+    ///
+    /// The record also names the primary of the current epoch. Normally, the winner of the following epoch records that
+    /// name. But this replica may have won that epoch without learning of its win, and then no other record has the
+    /// name.
     pub(super) fn note_missed(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let first = self.hard.configuration.epoch.next();
         if self.is_async() && first < next.epoch {
@@ -132,9 +135,11 @@ impl OrderedReplica {
         }
     }
 
-    /// Records that the ending epoch is empty (acknowledged no write) because its primary never had a lease. This
-    /// replica can prove that only if it was in the in-sync set from the start of the epoch and acknowledged no
-    /// heartbeat. It must also not have restarted during the epoch, because a restart forgets earlier promises.
+    /// Records that the ending epoch is empty (no write was acknowledged) if its primary never had a lease.
+    ///
+    /// A lease needs a heartbeat acknowledgement from every in-sync replica. So the primary had no lease if this
+    /// replica was in sync from the start of the epoch and acknowledged no heartbeat. A replica that restarted during
+    /// the epoch records nothing, because it no longer knows whether it acknowledged a heartbeat.
     pub(super) fn note_leaseless(&mut self, next: &GroupConfiguration, effects: &mut Vec<Effect>) {
         let ending = &self.hard.configuration;
         let ours = next.primary == Some(self.me.node) && next.epoch == ending.epoch.next();
@@ -169,9 +174,11 @@ impl OrderedReplica {
         true
     }
 
-    /// Whether entries from `from` on may have been acknowledged, although this replica does not know them to be
-    /// committed. In `sync`, only a forced start loses acknowledged entries. `conflicting` is the epoch of the
-    /// surviving history's entry at `from`.
+    /// Whether this replica's entries at index `from` and later may have been acknowledged to clients, even if this
+    /// replica has not seen them commit.
+    ///
+    /// These entries conflict with the primary's log, whose entry at `from` has the epoch `conflicting`. They can have
+    /// been acknowledged only if an `async` failover or a forced start lost them.
     fn may_have_acknowledged(&self, from: Index, conflicting: Epoch) -> bool {
         let forced = self.hard.forced;
         let epoch = self.log.epoch_at(from);
@@ -201,9 +208,9 @@ impl OrderedReplica {
             _ => last,
         };
         let old_epoch = if complete { led } else { self.log.last().epoch };
-        // `conflicting` can be older than `old_epoch`, because the winner of a newer epoch can hold old entries that
-        // this replica never received. In that case, use the current epoch as `new_epoch`. This is valid because the
-        // record covers this replica's whole log.
+        // The surviving entry's epoch (`conflicting`) can be older than `old_epoch`: a newer primary can hold old
+        // entries that this replica never received. In that case, use the current epoch as `new_epoch`. This is valid
+        // because the divergence record covers this replica's whole log.
         let new_epoch = if conflicting > old_epoch {
             conflicting
         } else {
@@ -270,8 +277,8 @@ impl OrderedReplica {
         self.envelope(now).send(to, body, effects);
     }
 
-    /// Records which entries of the last epoch led by this replica are missing from the surviving history. Called after
-    /// the replica was removed from the group. The replica keeps its data until its node deletes the data.
+    /// Records the losses of the last epoch that this replica led: its entries that the surviving history lacks. Called
+    /// after this replica was removed from the group. The replica does not delete its data; its node does that later.
     ///
     /// The sending primary has committed every entry that it inherited. Entries of earlier epochs that are missing from
     /// its history are therefore lost.
@@ -323,8 +330,9 @@ impl OrderedReplica {
         (common.index < last).then(|| common.index.next())
     }
 
-    /// Prepares the replacement of log and state by a snapshot. Records the entries that the snapshot's history lacks.
-    /// If some of them are committed here, the replica takes a new data id.
+    /// Prepares to replace the log and state with a snapshot. Local entries that are not in the snapshot's history
+    /// will be lost. If this replica has committed or may have acknowledged any of them, it records the loss. If it has
+    /// committed any of them, it also takes a new data id.
     pub(super) fn yield_to_snapshot(&mut self, meta: &SnapshotMeta, effects: &mut Vec<Effect>) {
         let Some(from) = self.first_beyond(meta) else { return };
         let mut starts = meta.epoch_starts.iter().rev();

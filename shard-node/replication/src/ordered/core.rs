@@ -148,8 +148,8 @@ impl OrderedReplica {
             backup,
             marked: Epoch::ZERO,
             won: Epoch::ZERO,
-            // Only an empty disk proves that this replica acknowledged nothing. A disk whose hard state has epoch 0 can
-            // be an older copy.
+            // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
+            // proof, because the disk may have reverted to an older copy.
             confirmed: !known,
             acknowledged_here: None,
             walls: BTreeMap::new(),

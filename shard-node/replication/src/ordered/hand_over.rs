@@ -8,8 +8,8 @@
 //!
 //! The primary need not release the other backups' promises, because each backup has only promised that it will not
 //! take over itself. If no new epoch begins within `grace`, the old primary resumes leading. Its next lease counts only
-//! acknowledgements of heartbeats sent after it gave up the lease. The successor's promises for these heartbeats are
-//! still valid.
+//! acknowledgements of heartbeats sent after it gave up the old lease. That is safe, because the hand-over did not
+//! release the successor's promises for those later heartbeats.
 //!
 //! A node that is about to stop hands over the groups that it leads. For its other groups, it sets `leaving` in every
 //! acknowledgement. The primaries then remove the node from the in-sync set, so that commits do not wait for a stopped

@@ -21,7 +21,7 @@ fn indexes_are_in_order(core: &OrderedReplica) -> Result<(), String> {
     }
     if core.disk.persisted() > last || core.backup.matched > last {
         return Err(format!(
-            "persisted {} and matched {} must be within the log, which ends at {last}",
+            "persisted index {} and matched index {} must be within the log, which ends at {last}",
             core.disk.persisted(),
             core.backup.matched
         ));
@@ -70,13 +70,13 @@ fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
     }
     if primary.ready && core.commit < primary.noop {
         return Err(format!(
-            "ready before the no-op at {} is committed (commit index {})",
+            "the primary is ready before its no-op at index {} is committed (commit index {})",
             primary.noop, core.commit
         ));
     }
     if primary.acknowledged > core.commit.max(primary.noop) {
         return Err(format!(
-            "acknowledged {}, beyond the commit index {}",
+            "the primary acknowledged index {}, beyond the commit index {}",
             primary.acknowledged, core.commit
         ));
     }
@@ -92,14 +92,14 @@ fn primary_counts_right(core: &OrderedReplica) -> Result<(), String> {
         };
         if peer.persisted < core.commit {
             return Err(format!(
-                "committed {}, but {} has only {} on disk",
+                "the commit index is {}, but {} has persisted entries only up to index {}",
                 core.commit, peer.node, peer.persisted
             ));
         }
     }
     if core.disk.persisted() < core.commit && core.commit > Index::ZERO {
         return Err(format!(
-            "committed {}, but only {} is durable on this replica",
+            "the commit index is {}, but this replica has persisted entries only up to index {}",
             core.commit,
             core.disk.persisted()
         ));

@@ -3,8 +3,8 @@
 //! Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises not to take over for `grace`
 //! after receiving it. For each member of the in-sync set, the primary knows the newest heartbeat that the member has
 //! acknowledged with a promise. The lease starts when the oldest of these heartbeats was sent, and lasts for `lease`.
-//! In `raft` and `paxos`, it starts at the newest heartbeat that a majority has acknowledged. Because `grace > lease x
-//! (1 + drift)`, the lease ends before any promise does.
+//! In `raft` and `paxos`, the lease starts when the newest heartbeat acknowledged by a majority was sent. Because
+//! `grace > lease x (1 + drift)`, the lease ends before any promise does.
 //!
 //! - The lease needs a promise from every member that could be promoted. While a configuration change is unsettled,
 //!   these are the members of the old and the proposed set (rule 2).

@@ -4,8 +4,8 @@
 //! history, including compacted entries. A replica uses the table to compare any position with another replica's
 //! history and to check a session's position (rule 8).
 //!
-//! If two logs agree on a position, they agree on everything before it. An epoch belongs to one incarnation of one
-//! primary (rule 3), and that primary assigns each index once.
+//! If two logs have an entry with the same epoch and index, all earlier entries are also identical. This holds because
+//! an epoch belongs to one incarnation of one primary (rule 3), and that primary assigns each index once.
 
 use fulcrum_types::{Entry, Epoch, Index, LogPosition, ReplicatedTime};
 use std::collections::VecDeque;

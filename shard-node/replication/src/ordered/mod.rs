@@ -21,15 +21,15 @@
 //!    entry, appends the new one and acknowledges it once it is durable. In `sync`, an entry is committed when all
 //!    members have it on disk. In `async`, the primary's disk is enough.
 //! 2. *A backup is silent or lags.* The primary removes it from the in-sync set by compare-and-swap. Commits wait for
-//!    the backup until that change has succeeded (rule 2). The backup catches up as a learner, from the log or a
-//!    snapshot. Once the learner holds all committed entries, the primary adds it to the set again.
+//!    the backup until that change has succeeded (rule 2). The backup becomes a learner and catches up from the log or
+//!    from a snapshot. Once the learner holds all committed entries, the primary adds it to the set again.
 //! 3. *The primary is silent.* Heartbeats carry the primary's clock. A backup that acknowledges a heartbeat promises
 //!    not to take over for `grace`. The primary's lease ends before these promises do. When its promises have ended, a
 //!    member tries to become primary of the next epoch by compare-and-swap. The winner records on disk that it leads
 //!    the epoch, appends a no-op and replicates its log. It serves clients once the no-op is committed (rule 3).
-//! 4. *The primary cannot get a lease.* It releases the backups from their promises, so that members that can reach
-//!    each other can take over. The primary gives them time to do so before it removes them from the in-sync set and
-//!    continues alone.
+//! 4. *The primary cannot get a lease.* It releases the backups from their promises, so that members that can still
+//!    reach each other can take over. If no member takes over in time, the primary removes the silent members from the
+//!    in-sync set and continues alone.
 //! 5. *Logs diverge.* Replicas compare epoch and index to find the last common entry, not a high-water mark (Kafka
 //!    KIP-101). If an old primary's last entries conflict with the new primary's log, the old primary removes them. A
 //!    replica that may have lost acknowledged entries returns with a new data id, which no in-sync set lists (rule 5).
@@ -40,8 +40,9 @@
 //!
 //! - Rule 1: a restarted backup has forgotten its promises. It waits one `grace` before it campaigns. If a late
 //!   compare-and-swap makes a replica primary, that replica also waits until its promises have ended.
-//! - Rule 2: while a configuration change is unsettled, lease, commit and confirming rounds count the members of the
-//!   old and the proposed in-sync set. Only a newer version settles an unknown outcome.
+//! - Rule 2: a configuration change is unsettled while the outcome of its compare-and-swap is unknown. Meanwhile,
+//!   lease, commit and confirming rounds count the members of both the old and the proposed in-sync set. Only a newer
+//!   configuration version settles an unknown outcome.
 //! - Rule 3: a new primary serves reads and acknowledges writes only after all inherited entries and a no-op of its
 //!   epoch are committed. An epoch belongs to one incarnation, so a restarted primary needs a new epoch.
 //! - Rule 4: acknowledgements and clock readings of an earlier incarnation or configuration do not count.
@@ -87,10 +88,11 @@
 //! # Limitations
 //! - A group in `sync` or `async` cannot change its configuration while the metadata store is unavailable. A group that
 //!   needs a change waits until the store is back.
-//! - A member that makes no progress but is not silent delays `sync` commits for `lag_after`. A slow member delays them
-//!   for `slow.remove_after`. Each new primary measures this again.
-//! - A primary that reaches the metadata store but not its peers keeps the group if no other member takes over in time.
-//! - The retained log is in memory. A replica that lags further needs a snapshot.
+//! - A member that responds but makes no progress delays `sync` commits for `lag_after`. A slow member delays them for
+//!   `slow.remove_after`. After a change of primary, these waits start again.
+//! - A primary that reaches the metadata store but not its peers stays primary, unless another member takes over in
+//!   time.
+//! - The retained log is in memory. A replica that needs entries older than the retained log gets a snapshot.
 //! - Not implemented: witnesses, chain replication, and reads at backups by lease.
 
 #[macro_use]

@@ -16,8 +16,9 @@
 //! - Mode rule 1: the primary proposes a change only while all replicas are in sync and hold all committed entries.
 //! - Mode rule 2: while the outcome of the compare-and-swap is unknown, commits wait for all members.
 //! - Mode rule 3: a replica that has missed a change gets the new configuration before it processes other messages.
-//! - Mode rule 4: after a change to `async`, transaction steps and the entries that were appended in `sync` must not be
-//!   lost. Commits wait until all members hold these entries, and a learner must hold them before it joins.
+//! - Mode rule 4: a group that changes to `async` must not lose two kinds of entries: transaction steps, and entries
+//!   that were appended in `sync`. Commits wait until all members hold these entries, and a learner must hold them
+//!   before it joins.
 //! - Mode rule 5: a mode change request has no effect if its number is lower than that of the last change.
 
 use super::body::Body;
@@ -44,8 +45,8 @@ impl OrderedReplica {
         (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
     }
 
-    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (mode rule 1). No other change
-    /// of the configuration may be unsettled.
+    /// Proposes the requested change of a group in `sync` or `async`, if that is safe now (mode rule 1). No other
+    /// change of the configuration may be unsettled.
     pub(super) fn propose_mode_change(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let Some(change) = self.pending_mode_change() else {
             return;
@@ -97,8 +98,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Sets the barrier to the end of the log. `async` commits then wait until all members of the in-sync set hold the
-    /// log up to there (mode rule 4).
+    /// Sets `barrier` to the last log index. Commits in `async` then wait until all members of the in-sync set hold the
+    /// log up to that index (mode rule 4).
     pub(super) fn protect_log(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index;
@@ -109,8 +110,8 @@ impl OrderedReplica {
     /// this replica may process the message.
     ///
     /// A replica that is still in the old mode would misread the message. For example, a `sync` backup that lacks a
-    /// committed entry concludes that its disk has reverted. In the other modes, a backup can normally lack committed
-    /// entries.
+    /// committed entry concludes that its disk has reverted. In the other modes, it is normal for a backup to lack
+    /// committed entries.
     pub(super) fn agree_on_mode(&self, now: Now, from: NodeId, message: &Message, effects: &mut Vec<Effect>) -> bool {
         if message.header.mode_change == self.mode_change_number() {
             return true;

@@ -111,8 +111,8 @@ impl OrderedReplica {
                 false => (peer.pace.slow_since, peer.pace.held_until) = (None, None),
             }
         }
-        // Back off between hand-overs, because each one stops writes until the successor leads. If the successor cannot
-        // take over, writes stop for more than one `grace`.
+        // Double the wait after each hand-over attempt, because every attempt blocks writes until the successor leads.
+        // If the successor cannot take over, writes are blocked for more than one `grace`.
         let hand_over_after = limits.remove_after * (1 << primary.slow_hand_overs.min(MAX_DOUBLINGS));
         if !primary.pace.is_slow_for(now.mono, hand_over_after) || primary.hand_over.is_some() {
             return;

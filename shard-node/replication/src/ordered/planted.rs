@@ -94,7 +94,8 @@ bugs! {
     IgnoreMinInSync,
     /// An `async` primary acknowledges writes without a lease.
     AcknowledgeWithoutLease,
-    /// Entries are stamped with the primary's wall clock, even if that is earlier than the last entry.
+    /// Entries are stamped with the primary's wall clock, even if that time is earlier than the timestamp of the last
+    /// entry.
     TimeGoesBack,
     /// Replicated time follows the primary's wall clock, even if the clock jumps.
     FollowWallClock,
@@ -116,6 +117,6 @@ bugs! {
     ChangeTooSoon,
     /// `raft`: a voter that has lost its data is replaced in one step.
     ReplaceInOneStep,
-    /// `paxos`: the winner of an election starts to lead without fetching the entries that it lacks from its voters.
+    /// `paxos`: the winner of an election starts to lead without first asking its voters for the entries that it lacks.
     LeadWithLess,
 }

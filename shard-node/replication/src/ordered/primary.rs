@@ -54,8 +54,8 @@ pub(super) struct Primary {
     /// Last time that the lease was valid. A new primary initializes this to a future time, because it may have to
     /// remove silent members before it can get its first lease.
     leased: Mono,
-    /// The primary has released the promises for all heartbeats sent up to this time on its own clock. These promises
-    /// never count towards a lease again.
+    /// When the primary last released the backups from their promises not to take over, on its own clock. Only
+    /// heartbeats sent after this time count towards a lease.
     pub(super) released: Option<Mono>,
     /// Whether the newest heartbeats asked the backups to promise not to take over.
     asking: bool,
@@ -66,8 +66,8 @@ pub(super) struct Primary {
     pub(super) hand_over: Option<HandOver>,
     /// How fast the primary's own disk is.
     pub(super) pace: Pace,
-    /// Number of hand-overs that this primary began because its disk is slow. This replica is still the primary, so
-    /// each of them has failed or is still in progress.
+    /// Number of hand-overs that this primary began because its disk is slow. None of them has succeeded so far,
+    /// because a successful hand-over ends the primary role.
     pub(super) slow_hand_overs: u32,
     pub(super) last_transfer: u64,
     /// An index that must be replicated before the primary proceeds. In `raft` and `paxos`, it is the no-op after the
@@ -288,7 +288,7 @@ impl OrderedReplica {
     }
 
     /// Highest index that can be committed. In `async`, an entry must be durable on the primary. In the other modes, it
-    /// must be durable on the replicas that [`reached`](Self::reached) counts.
+    /// must be durable on a quorum, as defined by [`reached`](Self::reached).
     fn committable(&self, now: Mono) -> Index {
         let own = if planted!(self, CommitBeforePersist) {
             self.log.last().index
@@ -333,8 +333,9 @@ impl OrderedReplica {
         }
         let others = primary.peers.values().filter(|p| p.persisted >= commit).map(|p| p.node);
         let by: Vec<NodeId> = std::iter::once(own).chain(others).collect();
-        // A restarted member counts towards `min_in_sync` again only after it has acknowledged its entries. The
-        // response lists the replicas that have the entries on disk.
+        // Count only the replicas that have acknowledged the entries as durable, because the response lists these
+        // replicas. A restarted member therefore counts towards `min_in_sync` only after it has acknowledged its
+        // entries again.
         let enough = (listed && (is_async || by.len() >= need)) || ignored;
         if enough && leased {
             effects.push(Effect::Acknowledge {
@@ -401,9 +402,10 @@ impl OrderedReplica {
     /// Whether heartbeats ask the backups to promise not to take over. This is true while the primary has a lease or
     /// can still get one.
     ///
-    /// A primary without a lease serves nothing, so it must let members that can reach each other take over. It first
-    /// has `retry_after` to remove a silent member, and then releases the promises. It asks for promises again once all
-    /// members that are needed for the lease respond.
+    /// A primary without a lease serves nothing, so it must allow the other members to take over if they can reach each
+    /// other. After it loses the lease, the primary has `retry_after` to regain it by removing a silent member. It then
+    /// releases the backups from their promises. It asks for promises again once every member that the lease needs is
+    /// responding.
     ///
     /// A member with a slow disk answers late. A failover would not help, because the next primary would also wait for
     /// that member. This primary therefore keeps the promises until it has had time to find and remove a slow member.

@@ -24,10 +24,11 @@ pub(super) enum Flow {
 #[derive(Clone, Debug)]
 pub(super) struct PeerProgress {
     pub(super) node: NodeId,
-    /// The incarnation that sent the peer's acknowledgements. None before the first one (rule 4).
+    /// The boot id in the peer's acknowledgements (rule 4). `None` until the first acknowledgement arrives.
     pub(super) boot: Option<BootId>,
     pub(super) data: Option<DataId>,
-    /// When the primary noticed the last restart of the peer. The peer cannot campaign for one `grace` after it (rule 1).
+    /// When the primary noticed the last restart of the peer. The peer cannot campaign for one `grace` after it (rule
+    /// 1).
     pub(super) restarted: Option<Mono>,
     /// Newest configuration that the peer has accepted.
     pub(super) version: ConfigVersion,
@@ -57,8 +58,8 @@ pub(super) struct PeerProgress {
     pub(super) lagging: Option<Mono>,
     /// Since when the peer has been behind the commit index.
     pub(super) behind: Option<Mono>,
-    /// Number of snapshots sent to the peer since it was last in the in-sync set. In `raft` and `paxos`: since it last held
-    /// all committed entries.
+    /// Number of snapshots sent to the peer since it was last in the in-sync set. In `raft` and `paxos`: since it last
+    /// held all committed entries.
     pub(super) transfers: u32,
     /// When the primary last began to delay commits so that this learner can catch up.
     pub(super) awaited: Option<Mono>,

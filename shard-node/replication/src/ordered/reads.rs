@@ -17,7 +17,8 @@ use std::time::Duration;
 pub(super) struct WaitingRead {
     id: ReadId,
     arrived: Mono,
-    /// Commit index when the read arrived, or when its confirming round began.
+    /// The index at which the read is served: the commit index when the read arrived, updated when its confirming round
+    /// begins.
     at: Index,
     /// The round that confirms the read. None if that round has not begun.
     round: Option<u64>,

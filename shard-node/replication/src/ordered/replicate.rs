@@ -74,8 +74,8 @@ impl OrderedReplica {
     }
 
     /// Returns the state of the peer that sent this acknowledgement. None if the sender is not a peer, or if the
-    /// message is from an earlier incarnation of the peer (rule 4). Within an epoch, a later incarnation acknowledges
-    /// later heartbeats, so `heartbeat_ack` shows which incarnation is newer.
+    /// message is from an earlier incarnation of the peer (rule 4). `heartbeat_ack` shows which of two incarnations is
+    /// newer: within an epoch, the newer incarnation acknowledges later heartbeats.
     fn hear(
         &mut self,
         now: Now,
@@ -138,7 +138,8 @@ impl OrderedReplica {
         let Some(peer) = self.hear(now, from, header, heartbeat_ack, effects) else {
             return;
         };
-        // An acknowledgement under an older configuration shows only that the peer is alive (rule 4).
+        // If the peer sent this acknowledgement under an older configuration, it proves only that the peer is alive
+        // (rule 4).
         if header.version < current {
             if peer
                 .configuration_sent

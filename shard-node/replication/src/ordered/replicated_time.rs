@@ -8,14 +8,15 @@
 //! the replicas have reached. It is computed from this node's clock and the clock readings received within the last
 //! four `grace` periods.
 //!
-//! - *Start.* If this incarnation has received no replicated time from an earlier primary, it starts at the agreed
+//! - *Start.* A primary that has received no replicated time since its process started sets the time to the agreed
 //!   time, but not below the last time in its log. Until the time is set, the primary accepts no commands, because
-//!   their time to live would end too early. If it lacks wall clock readings from a majority after four `grace`
-//!   periods, it uses the lowest known wall clock. A time that is too low is corrected as soon as a majority has sent
+//!   their time to live would end too early. If a majority has not sent wall clock readings after four `grace` periods,
+//!   the primary uses the lowest known wall clock. A time that is too low is corrected as soon as a majority has sent
 //!   readings. A time that is too high is corrected only slowly.
-//! - *Correction.* If replicated time is behind, it jumps forward to the agreed time. In a group of one replica, no
-//!   other clock confirms the agreed time, so the time only runs 5 % faster ([`SLEW`]). If the time is ahead, it runs 5
-//!   % slower, which exceeds the drift of any clock. It never goes back.
+//! - *Correction.* If replicated time is behind the agreed time, it jumps forward. Exception: in a group of one
+//!   replica, no second clock confirms the agreed time, so replicated time runs 5 % faster instead of jumping
+//!   ([`SLEW`]). If replicated time is ahead, it runs 5 % slower, which exceeds the drift of any clock. It never goes
+//!   back.
 
 use super::core::OrderedReplica;
 use fulcrum_types::{Mono, Now, ReplicatedTime};

@@ -22,7 +22,8 @@ use std::time::Duration;
 const WINDOW: u64 = 2;
 
 /// Transfer id of the snapshot that a voter sends to an election winner in `paxos`. An epoch has at most one such
-/// transfer. The primary's transfer ids start at 1, so they take precedence over this one.
+/// transfer. A receiver prefers the transfer with the higher id, so a transfer from the primary (id 1 or higher)
+/// replaces this one.
 pub(super) const FROM_VOTER: TransferId = TransferId(0);
 
 /// State of a transfer at the sender.
@@ -107,7 +108,8 @@ impl Outgoing {
 #[derive(Clone, Debug)]
 pub(super) struct Incoming {
     transfer: TransferId,
-    /// The sender and its incarnation. Chunks of different snapshots must not be mixed.
+    /// The sender and its incarnation. The receiver accepts chunks only from this source, so that it does not mix
+    /// chunks of different snapshots.
     pub(super) source: (NodeId, BootId),
     pub(super) is_complete: bool,
     next: u64,
@@ -272,7 +274,8 @@ impl OrderedReplica {
             return;
         }
         if self.log.holds(position) {
-            // Keep the log, because later entries may have been acknowledged by now.
+            // The log already contains the snapshot's last entry. Keep the log, because this replica may have
+            // acknowledged later entries by now.
             self.backup.matched = self.backup.matched.max(position.index);
             self.backup.leader_commit = self.backup.leader_commit.max(position.index);
             self.advance_as_backup(now, effects);
@@ -309,8 +312,8 @@ impl Outgoing {
         }
     }
 
-    /// Returns the number of chunks that were requested from the runner but not supplied yet. Returns 0 if the peer has
-    /// confirmed all sent chunks.
+    /// Returns the number of chunks that were requested from the runner but not supplied yet. The count starts after
+    /// the last chunk in `unheld`. If `unheld` is empty, the result is 0, even if requests are still pending.
     fn wanted_in_flight(&self) -> u64 {
         let come = self.unheld.back().map_or(0, |chunk| chunk.number + 1);
         if self.unheld.is_empty() { 0 } else { self.asked - come }

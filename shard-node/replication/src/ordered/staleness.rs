@@ -5,9 +5,9 @@
 //!    commit index `i`.
 //! 3. Once the backup has applied `i`, its state contains every write that was acknowledged before `t0`.
 //!
-//! The proof requires that the backup's state belongs to the primary's history. In `async`, the backup knows this only
-//! for entries that it has matched with the primary's log. A proof is valid only in its epoch (rule 9) and for the
-//! incarnation that sent `t0` (rule 4).
+//! The proof requires that the backup's state belongs to the primary's history. In `async`, the backup can be sure of
+//! that only for entries that it has matched with the primary's log. A proof is valid only in the epoch in which it was
+//! made (rule 9), and only for the incarnation that sent `t0` (rule 4).
 
 use super::body::HeartbeatClocks;
 use super::core::OrderedReplica;

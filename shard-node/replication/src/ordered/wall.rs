@@ -43,8 +43,8 @@ impl OrderedReplica {
     /// Whether this node's wall clock seems wrong: it differs by more than `wall_skew_max` from at least two peers, and
     /// from most peers with a recent reading.
     ///
-    /// A replica with a suspect clock lets others campaign first, but it takes over if no other replica can. Peers that
-    /// have lost their data still send their clocks.
+    /// A replica with a suspect clock lets other replicas campaign first, but it takes over if no other replica can.
+    /// The comparison includes the clocks of peers that have lost their data.
     pub(super) fn wall_is_suspect(&self, now: Now) -> bool {
         let own = Duration::from_millis(now.wall_ms);
         let (mut far, mut all) = (0, 0);

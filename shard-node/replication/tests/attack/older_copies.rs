@@ -107,7 +107,7 @@ fn a_late_message_to_an_earlier_incarnation_does_not_confirm_a_log() {
 fn a_message_to_this_incarnation_confirms_a_log() {
     let mut rig = restarted(&[1, 2, 3], 5);
     rig.hear(2, 2, 5, append(at(5, 1), entries(6..=6, 2), 5, heartbeat_to(100)));
-    // The replica must campaign although n3 has a longer log, because none of the additional entries was acknowledged.
+    // The replica must campaign although n3 has a longer log. The entries that only n3 holds were never acknowledged.
     assert!(campaigns_against(&mut rig, at(9, 2)));
 }
 

@@ -194,8 +194,8 @@ fn a_slow_primary_rarely_repeats_a_hand_over_that_fails() {
     );
 }
 
-/// A backup acknowledges a heartbeat only when the entries before it are durable. With a slow disk, the acknowledgement
-/// is late.
+/// A backup acknowledges a heartbeat only when all earlier entries are durable, so a backup with a slow disk
+/// acknowledges late. The primary must not release the backups' promises because of that delay.
 #[test]
 fn a_primary_with_a_slow_backup_does_not_release_its_promises() {
     let mut rig = Load::new().rig;

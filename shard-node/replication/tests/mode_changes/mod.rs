@@ -21,8 +21,8 @@ impl Simulation {
             Mode::Paxos => Mode::Raft,
         };
         w.request_mode(next);
-        // Disable the disk-loss fault once the group may have been in `async`. From then on, one disk can hold the only
-        // record of lost entries.
+        // Stop injecting disk losses once the group may have been in `async`. After that, a single disk may hold the
+        // only record of lost entries, so the test must not wipe it.
         self.loses_disks = next.is_voting() && (self.loses_disks || w.configuration.mode_change.is_none());
     }
 

@@ -49,8 +49,8 @@ impl State {
         }
     }
 
-    /// Checks that an acknowledged entry is durable on a majority of the voters. The same step can change the voters,
-    /// so a majority of `before`, the voters before the step, also suffices.
+    /// Checks that an acknowledged entry is durable on a majority of the voters. One step can both acknowledge an entry
+    /// and change the voters, so a majority of the previous voters (`before`) also suffices.
     pub fn check_acknowledged(&mut self, id: NodeId, through: Index, before: &[Member]) {
         let node = self.node(id);
         let epoch = node.log().get(through.prev().0 as usize).copied().unwrap_or_default();

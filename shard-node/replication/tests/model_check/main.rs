@@ -10,9 +10,9 @@
 //! These guarantees must not depend on timing, so the model lets promises and timeouts end at any moment. Leases are
 //! not checked.
 //!
-//! A message arrives at once or is lost. To model delayed messages, a replica that has missed newer events keeps
-//! sending its old messages. Disk writes complete at once. States that differ only in timers and flow control count as
-//! one state. The simulations cover what these simplifications leave out.
+//! A message arrives at once or is lost. The model has no message delays. Instead, a replica that has missed newer
+//! events keeps sending its old messages, which has the same effect. Disk writes complete at once. States that differ
+//! only in timers and flow control count as one state. The simulations cover what these simplifications leave out.
 //!
 //! `MODEL_FULL=1` searches 3 epochs and 2 changes. The normal tests use a smaller budget.
 
@@ -44,7 +44,8 @@ const RESTARTS: Budget = Budget {
     ..CALM
 };
 const CHANGES: Budget = Budget { changes: 2, ..CALM };
-/// A lost disk also causes two changes of the voters: the primary removes the voter and adds it again.
+/// A search budget with one lost disk. The loss causes two changes of the voters: the primary removes the affected
+/// voter and adds it again.
 const LOST_DISK: Budget = Budget { lost_disks: 1, ..CALM };
 
 fn first_state(mode: Mode, budget: Budget, prepare: impl FnOnce(&mut World)) -> State {

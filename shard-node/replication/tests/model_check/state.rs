@@ -95,8 +95,8 @@ pub struct Budget {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
-    /// A primary or a candidate exchanges messages with a peer until the state of either changes. The `bool`
-    /// says whether the last response of the peer arrives.
+    /// The first node, a primary or a candidate, exchanges messages with the second node until the state of either
+    /// changes. The `bool` says whether the second node's last response arrives.
     Exchange(NodeId, NodeId, bool),
     /// Expires all promises and timeouts of the replica. A primary steps down. Any other replica campaigns for the
     /// epoch after the given one.
@@ -111,7 +111,8 @@ pub enum Action {
 #[derive(Clone)]
 pub struct State {
     pub nodes: Vec<Rc<Node>>,
-    /// Messages of the current action, with their recipients. They are lost when the action ends.
+    /// Messages sent during the current action, each with its recipient. Messages that are still undelivered when the
+    /// action ends are lost.
     sent: Vec<(NodeId, Message)>,
     budget: Budget,
     record: Rc<GroupConfiguration>,

@@ -7,8 +7,8 @@ use fulcrum_types::{Epoch, NodeId, Role};
 use std::collections::BTreeSet;
 
 impl Simulation {
-    /// Runs a group through phases. Each phase has one lasting fault, and a majority can usually continue without the
-    /// faulty replica.
+    /// Runs the group through a series of phases. Each phase injects one fault that lasts for the whole phase. A
+    /// majority can usually continue without the faulty replica.
     pub fn disturb_voters(&mut self, steps: u64) {
         if self.rng.chance(70) {
             // Wait until all replicas are voters before the faults begin.

@@ -15,7 +15,7 @@ pub struct Checks {
     /// Whether a forced start has taken place. Committed entries can then be missing, and a loss certificate records
     /// them.
     pub forced: bool,
-    /// The committed history, which all replicas must share. In `async`, their histories can differ.
+    /// The committed history. All replicas must share it, except in `async`, where their histories can differ.
     pub history: Vec<Entry>,
     /// Acknowledged entries, and when they were acknowledged, in real time.
     pub acknowledged: BTreeMap<(Index, Epoch), u64>,
@@ -130,7 +130,8 @@ impl World {
         let kept: BTreeSet<_> = log.iter().map(|e| (e.position.index, e.position.epoch)).collect();
         let lost = self.checks.acknowledged.keys().filter(|at| !kept.contains(at));
         self.checks.lost_in_async = lost.copied().collect();
-        // Reads that began in `async` need not see the lost entries.
+        // Lower the index that each pending read must see, because reads that began in `async` need not see the lost
+        // entries.
         let newest = self.checks.newest_acknowledged();
         self.checks
             .reads
@@ -226,8 +227,9 @@ impl World {
                 .fail(format!("{id} acknowledges {through} with only {} copies", by.len()));
         }
         let epoch = self.nodes[&id].core.as_ref().map(|c| c.status(self.now(id)).epoch);
-        // A deposed primary may still acknowledge an entry that all members held before the newer epoch began. The
-        // newer epoch keeps that entry, so it must not have acknowledged a different entry at the same index.
+        // A deposed primary may still acknowledge an entry that all members held before the newer epoch began. That is
+        // safe, because the new primary keeps the entry. Fail only if a newer epoch has acknowledged one of its own
+        // entries at or below the same index.
         let mut newer = self.checks.acknowledged.keys().filter(|(_, e)| Some(*e) > epoch);
         if let Some((index, newer)) = newer.find(|(i, _)| *i <= through).copied()
             && !self.checks.forced

@@ -244,8 +244,8 @@ impl World {
         }
     }
 
-    /// Passes one of the three chunks of a snapshot to the sender's core. A chunk contains only the sender's id. The
-    /// recipient copies the state from `snapshots`.
+    /// Passes one of the three chunks of a snapshot to the sender's core. A simulated chunk contains only the sender's
+    /// id, not the state. The recipient copies the state directly from `snapshots`.
     fn snapshot_part(&mut self, id: NodeId, to: NodeId, transfer: TransferId, number: u64) {
         let Some(snapshot) = self.snapshots.get(&(id, transfer, to)) else {
             return;

@@ -4,7 +4,7 @@ use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Answered, Effect, HardState, LogChange, Message, Status};
 use fulcrum_types::{ConfigVersion, Entry, Epoch, GroupConfiguration, Index, NodeId, Payload, Role};
 
-/// In voting groups, shows the epoch and the number of the change in that epoch: `v2.1`.
+/// Formats a configuration version. In voting groups, `v2.1` means change 1 of epoch 2.
 pub fn version(version: ConfigVersion) -> String {
     let changes = ConfigVersion::first_of(Epoch(1)).0;
     match version.is_assigned_by_group() {

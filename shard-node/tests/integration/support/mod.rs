@@ -83,7 +83,8 @@ impl Cluster {
         KvClient::new(channel(self.nodes[&node].local_addr()).await)
     }
 
-    /// Writes to the current primary. Retries as long as the write was not applied. Returns the primary's node id.
+    /// Writes to the current primary. Retries after errors that guarantee that the write was not applied. Returns the
+    /// primary's node id.
     pub async fn write(&self, keyspace: &str, key: &str, value: &str) -> u64 {
         wait_for("a write to be acknowledged", || async {
             for node in self.nodes.keys() {

@@ -5,8 +5,8 @@
 //! not from its own records. If a fault was not observed, the run is invalid ([`crate::faults`]).
 //!
 //! There are three backends: [`process`] runs processes on this machine, [`docker`] runs containers with compose, and
-//! [`kubernetes`] uses pods. A backend reports which faults it cannot inject, and why ([`SupportedFaults`]). Scenarios that need
-//! them are skipped.
+//! [`kubernetes`] uses pods. A backend reports which faults it cannot inject, and why ([`SupportedFaults`]). Scenarios
+//! that need them are skipped.
 
 pub mod docker;
 pub mod kubernetes;
@@ -124,13 +124,13 @@ pub enum MachineFault {
     Drain,
 }
 
-/// The observed state of a machine fault. It depends on the machine's own state and on whether the member answers
-/// requests from another machine.
+/// The observed state of a machine fault. The backend derives it from the machine's state and from whether the member
+/// on that machine answers a request from another machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineCondition {
     /// The fault is present, and the member does not answer.
     Faulty,
-    /// Any other combination, for example while the member restarts.
+    /// Neither `Faulty` nor `Healthy`, for example while the member restarts.
     Recovering,
     /// The fault is gone, and the member answers.
     Healthy,
@@ -308,7 +308,8 @@ pub trait Backend: Send {
         bail!("no machine faults for {member}: {NO_MACHINES}")
     }
 
-    /// Replaces all members of the same kind one after another, like an upgrade. Verifies that each was replaced.
+    /// Replaces all members of the same kind as `like`, one after another, as an upgrade does. Verifies that each was
+    /// replaced.
     async fn roll_out(&mut self, like: Member) -> Result<()> {
         bail!("cannot replace {like}: {NO_ROLLOUTS}")
     }

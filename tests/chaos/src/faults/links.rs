@@ -1,5 +1,5 @@
-//! Link faults: blocked links, in one direction or both, and slow links. The tool verifies them by sending data over
-//! one of the links.
+//! Link faults: links that are slow, or blocked in one or both directions. The tool verifies a fault by sending data
+//! over one of the affected links.
 
 use super::{Direction, FaultInjector, PartitionPeers};
 use crate::backend::{Link, Member, ObservedLink};

@@ -76,7 +76,8 @@ pub enum PartitionPeers {
     Etcd,
     /// The routers.
     Routers,
-    /// Half of the other nodes: every second one. The remaining nodes can still reach both sides.
+    /// Every second node among the nodes other than the target. The nodes that are not selected can still reach both
+    /// the target and the selected nodes.
     SomeNodes,
 }
 
@@ -96,7 +97,8 @@ pub enum Direction {
 pub enum Fault {
     /// SIGKILL. Removed by starting the member with the same data.
     Kill,
-    /// Blocks the links to the other nodes, then sends SIGKILL. The last writes are then only on the target's disk.
+    /// Blocks the target's links to the other nodes, then sends SIGKILL. As a result, the last writes exist only on the
+    /// target's disk.
     KillUnheard,
     /// Kills the target with SIGKILL and partitions the surviving nodes. Only one survivor, the hub, can reach all the
     /// others. The hub lacks the most recent writes.
@@ -107,17 +109,18 @@ pub enum Fault {
     LoseDisk,
     /// SIGSTOP. Removed by SIGCONT.
     Pause,
-    /// SIGTERM. The node transfers its primaries and ends. Removed by starting it again.
+    /// SIGTERM. The node transfers its primaries to other nodes and exits. The tool removes the fault by starting the
+    /// node again.
     Drain,
     /// Blocked links.
     Partition(PartitionPeers, Direction),
     /// All links of the target are delayed by this time.
     Slow(Duration),
-    /// The disk is full. Removed by freeing space, and by starting the node if it has ended.
+    /// The disk is full. The tool removes the fault by freeing space, and starts the node if it has exited.
     FillDisk,
     /// All fsyncs hang.
     StallSync,
-    /// An fsync fails, which ends the node. Removed by starting it again.
+    /// An fsync fails, which makes the node exit. The tool removes the fault by starting the node again.
     FailSync,
     /// The wall clock is wrong by this number of seconds.
     JumpClock(i64),
@@ -133,7 +136,7 @@ impl fmt::Display for Fault {
         match self {
             Fault::Kill => f.write_str("SIGKILL"),
             Fault::KillUnheard => f.write_str("partitioned from its peers, then SIGKILL"),
-            Fault::KillLeavingHub => f.write_str("SIGKILL, and only one of the other nodes reaches the rest"),
+            Fault::KillLeavingHub => f.write_str("SIGKILL; the surviving nodes can reach only one hub node"),
             Fault::Minority => f.write_str("partitioned from all other members, together with a router"),
             Fault::LoseDisk => f.write_str("SIGKILL and loss of the disk"),
             Fault::Pause => f.write_str("SIGSTOP"),

@@ -18,8 +18,9 @@ const START_EVERY: Duration = Duration::from_millis(250);
 /// Time between blocking the links and killing the node. During this time, an `async` primary can acknowledge writes
 /// that its backups do not receive.
 const LAST_WORDS: Duration = Duration::from_millis(80);
-/// How long `Fault::KillLeavingHub` isolates the hub, the node that later is the only one to reach all other survivors.
-/// Every group commits writes during this time, but no lease expires.
+/// How long `Fault::KillLeavingHub` isolates the hub before it kills the primary. The hub is the only node that can
+/// later reach all other survivors. The time is long enough for every group to commit writes, but too short for a lease
+/// to expire.
 const HUB_LAGS: Duration = Duration::from_millis(300);
 
 impl FaultInjector<'_> {
@@ -99,7 +100,8 @@ impl FaultInjector<'_> {
     pub(super) async fn start_until_taken(&mut self, member: Member) -> Result<()> {
         let until = now() + nanos(TAKEN_WITHIN);
         loop {
-            // Do not wait to see the process running: a rejected node may exit before the tool observes it.
+            // Do not wait for the process to reach the running state. A node that the cluster rejects may exit before
+            // the tool observes that state.
             if self.backend.condition(member).await? == Condition::Gone {
                 self.backend.start(member).await?;
             }

@@ -1,9 +1,9 @@
 //! Checks the recorded histories. The checkers trust only what clients observed, not the store.
 //!
-//! The surviving log is the log that remains after all failovers. It is derived from the loss certificates, if there
-//! are any. Otherwise it is derived from the log positions that clients received: each epoch starts at the first index
-//! seen in that epoch. A final read of every key detects the losses that this method misses. An undecided check does
-//! not count as a pass.
+//! The surviving log is the log that remains after all failovers. The checks derive it from the loss certificates, if
+//! there are any. Otherwise they use the log positions that clients received, and assume that each epoch starts at the
+//! first index seen in that epoch. This assumption can hide lost writes, which a final read of every key detects. An
+//! undecided check does not count as a pass.
 
 mod certificates;
 #[cfg(test)]
@@ -150,8 +150,8 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
     ));
 
     let lost: BTreeSet<usize> = durable.lost.iter().copied().collect();
-    // In `async` keyspaces, the final values are not expected to include lost writes. In the other modes, a lost write
-    // also fails the check of the final values.
+    // An `async` keyspace may lose writes, so the check of its final values ignores the lost ones. In the other modes,
+    // a lost write fails both the durability check and the check of the final values.
     let excused = match mode.may_lose_writes() {
         true => lost.clone(),
         false => BTreeSet::new(),

@@ -63,7 +63,7 @@ fn facts(epoch: u64, index: u64) -> Facts {
     }
 }
 
-/// Two acknowledged writes of epoch 1, followed by one of epoch 2.
+/// Returns a client log with three acknowledged writes: two in epoch 1, followed by one in epoch 2.
 fn three_writes(second_index: u64, third_index: u64) -> ClientLog {
     let mut log = ClientLog::new(ClientId(1));
     for (at, epoch, index) in [(10, 1, 5), (30, 1, second_index), (50, 2, third_index)] {
@@ -113,7 +113,8 @@ fn a_correct_history_passes() {
 
 #[test]
 fn a_lost_write_is_found_in_the_log_and_in_the_final_values() {
-    // The second write was acknowledged at an index that the next epoch reused. Its key has no value at the end.
+    // The second write was acknowledged at index 6, and the next epoch reused that index. The key of the second write
+    // has no value at the end.
     let history = History::merge([three_writes(6, 6)]);
     let judged = judged(&history, finals(&[10, 50]));
     let broken = broken(&judged);

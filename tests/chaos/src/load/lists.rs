@@ -1,9 +1,9 @@
 //! Clients that run transactions on lists. Each transaction reads some lists and appends to others, in two keyspaces
 //! and many groups. A checker decides whether the results have a serial order ([`fulcrum_checker::serializability`]).
 //!
-//! If the client retried an attempt, that attempt is known to have aborted. The history records each attempt as a
-//! separate transaction, as the checker requires. The clients regularly switch to new lists to keep reads small,
-//! because every read returns a whole list.
+//! An attempt that the client retried is known to have aborted. The history records each attempt as a separate
+//! transaction, as the checker requires. Every read returns a whole list, so the clients regularly switch to new lists
+//! to keep reads small.
 
 use super::bank::{DEADLINE, became};
 use super::{Failures, LoadContext, now};
@@ -187,7 +187,8 @@ fn elements(list: &Bytes) -> Vec<Element> {
     eight.collect()
 }
 
-/// Records all attempts. All but the last one were aborted, because the client retried them.
+/// Records all attempts of a transaction. Every attempt except the last is recorded as failed, because the client
+/// retries only aborted attempts.
 fn write_down(log: &mut TransactionLog, attempts: Vec<Attempt>, outcome: Outcome) {
     let mut attempts = attempts.into_iter().peekable();
     while let Some(attempt) = attempts.next() {

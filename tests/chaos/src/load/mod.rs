@@ -10,8 +10,8 @@
 //!
 //! Each client waits for a response or its deadline before the next request.
 //!
-//! All operations are recorded in histories, which are checked after the run. Availability and pauses are computed from
-//! the same operations ([`Sample`]).
+//! All operations are recorded in histories, which are checked after the run. Availability and pauses in writes are
+//! computed from the timing of these operations ([`Sample`]).
 
 pub mod bank;
 mod client;

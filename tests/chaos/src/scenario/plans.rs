@@ -8,7 +8,7 @@ use fulcrum_cli::workload::Rng;
 use fulcrum_types::NodeId;
 use std::time::Duration;
 
-/// Adds a random delay of less than 600 ms, which depends on the seed.
+/// Returns `time` plus a random delay of less than 600 ms. The seed determines the delay.
 fn about(rng: &mut Rng, time: Duration) -> Duration {
     time + ms(rng.below(600))
 }
@@ -253,8 +253,8 @@ pub(super) fn machine_drain(rng: &mut Rng, _: &PlanParameters) -> Plan {
 
 pub(super) fn rollout(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::RollOut, FaultTarget::Nodes, ms(1_000), ms(14_000));
-    // Also replace the routers. Faults are injected one after another, so this starts only after all nodes have been
-    // replaced.
+    // Also replace the routers. The tool injects one fault at a time, so the router rollout starts only after all nodes
+    // have been replaced.
     plan.events.push(Event {
         at: about(rng, ms(4_000)),
         target: FaultTarget::Router,

@@ -49,8 +49,7 @@ fn certificate(world: &World, node: NodeId, lost: LogPosition) -> Option<String>
     ))
 }
 
-/// One client reads a newly written value. After a failover, another client reads the older value that it had
-/// overwritten.
+/// One client reads a newly written value. After a failover, a second client reads the previous value of the same key.
 pub(super) fn old_value(stage: &mut Stage) -> Outcome {
     let bounded = Level::Bounded(Duration::from_secs(1));
     let old = stage.primary()?;

@@ -2,7 +2,7 @@
 //!
 //! A scenario is a script that runs in a small simulated cluster (`stage`). The script returns the anomaly, or `None`
 //! if the group kept the property. A mode that does not promise the property must show the anomaly. A mode that
-//! promises the property must not show the anomaly with any seed.
+//! promises the property must never show the anomaly, whatever the seed.
 
 mod cluster;
 mod failovers;

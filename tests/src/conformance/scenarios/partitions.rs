@@ -51,8 +51,8 @@ pub(super) fn partial_links(stage: &mut Stage) -> Outcome {
     let (old, hub) = (stage.primary()?, stage.last_backup()?);
     stage.cut(old, hub);
     stage.say(format!("the link between {old} and {hub} fails"));
-    // Ignore the result. In `sync` mode, the write is still waiting for the disconnected `hub` node to acknowledge it
-    // when the primary crashes.
+    // Ignore the result. In `sync` mode, the write never completes: the primary waits for an acknowledgement from the
+    // disconnected `hub` node until the primary crashes.
     let _ = stage.try_write_to(0, old, "2", 300 * MS);
     let leaves: Vec<_> = stage.others(old).into_iter().filter(|node| *node != hub).collect();
     for (number, leaf) in leaves.iter().enumerate() {

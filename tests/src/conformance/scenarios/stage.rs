@@ -80,7 +80,7 @@ impl Stage {
 
     // ---- text ----
 
-    /// Adds a line with the current time.
+    /// Adds `text` to the output, prefixed with the current simulated time.
     pub(super) fn say(&mut self, text: impl AsRef<str>) {
         self.say_at(self.world.now, text.as_ref());
     }
@@ -118,7 +118,7 @@ impl Stage {
         self.world.status(group, primary)?.ready.then_some(primary)
     }
 
-    /// Returns the other nodes of the first group.
+    /// Returns the nodes of the first group, except `node`.
     pub(super) fn others(&self, node: NodeId) -> Vec<NodeId> {
         let replicas = self.world.plan.groups[0].replicas.iter();
         replicas.copied().filter(|other| *other != node).collect()

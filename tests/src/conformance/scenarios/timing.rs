@@ -41,7 +41,8 @@ pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {
     }))
 }
 
-/// A partitioned primary with a very slow clock believes that its lease is valid, while another primary serves.
+/// A partitioned primary has a very slow clock. It therefore still considers its lease valid after a new primary has
+/// begun to serve.
 pub(super) fn slow_clock(stage: &mut Stage) -> Outcome {
     let old = stage.primary()?;
     stage.isolate(old);

@@ -19,8 +19,8 @@ pub(super) fn txn_rejected(stage: &mut Stage) -> Outcome {
     }
 }
 
-/// A participant has prepared a transaction and is then partitioned from the home group, its only source of the
-/// decision.
+/// A participant prepares a transaction and is then partitioned from the home group. The participant can learn the
+/// decision only from the home group.
 pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
     let keys = [stage.key(0), stage.key(1)];
     stage.commit("client", &keys, Some("decide commit"));
@@ -45,7 +45,8 @@ pub(super) fn blocked_2pc(stage: &mut Stage) -> Outcome {
     }
 }
 
-/// Commits validate the keys that a transaction has read, but not the ranges that it has scanned.
+/// Shows a phantom: a transaction commits although another transaction inserted a key into the range that it scanned.
+/// Commits validate only the keys that were read, not scanned ranges.
 pub(super) fn phantom(stage: &mut Stage) -> Outcome {
     let (new, other) = (stage.world.plan.groups[0].keys[1].clone(), stage.key(1));
     let before = stage.scan("first client")?;

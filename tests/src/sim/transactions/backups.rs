@@ -27,15 +27,16 @@ use fulcrum_types::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Timeout for a group's response to a step or a read of a cut.
+/// How long to wait for a group to answer a [`CutOperation`], such as a pause or a read of the pinned snapshot.
 const STEP_WITHIN: Time = 1_200 * MS;
 /// Number of retries of a read before the cut is abandoned.
 const TRIES: u32 = 5;
 /// Maximum size of a page. It is small, because the simulation has few keys but needs several pages.
 const PAGE_BYTES: u32 = 12;
-/// One in this many runs with backups also starts rival cuts, which compete with the backup's own cut.
+/// Of the runs with backups, one in this many also starts rival cuts. A rival cut is a second consistent cut that
+/// competes with the backup's own cut.
 const RIVALS: u64 = 4;
-/// In one of this many runs, cuts omit some groups, as if those groups had no primary.
+/// One run in this many makes partial cuts. A partial cut omits some groups, as if those groups had no primary.
 const PARTIAL: u64 = 5;
 /// First id of rival cuts, which compete with the backup's own cut.
 const RIVAL: u64 = 1_000_000;
@@ -150,8 +151,9 @@ impl World {
         self.send_cut_requests(asks);
     }
 
-    /// Ends the previous rival cut, which competed with the backup's own cut, and starts a new one in half of the
-    /// cases. Network delays determine which of the two cuts reaches a group first.
+    /// Ends the previous rival cut, and starts a new one in half of the cases. A rival cut is a second consistent cut
+    /// that competes with the backup's own cut `id`. Network delays determine which of the two cuts reaches a group
+    /// first.
     fn rival_of(&mut self, id: CutId, pause: Duration, groups: &[Participant]) {
         let backups = &mut self.transactions.backups;
         let mut steps: Vec<CutStep> = backups.rival.take().map(|id| CutStep::End { id }).into_iter().collect();

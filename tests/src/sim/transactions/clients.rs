@@ -53,13 +53,13 @@ pub(super) struct ActiveTransaction {
     write: Option<Operation>,
     /// Whether an earlier commit may have taken effect.
     ambiguous: bool,
-    /// Whether an earlier attempt of a read-only commit got no response. Such a commit changes no state, so a retry may
-    /// get a different outcome than that attempt had.
+    /// Whether an earlier attempt of a read-only commit got no response. A read-only commit changes no state, so the
+    /// outcome of a retry may differ from the outcome of the unanswered attempt.
     unanswered: bool,
     sends: u32,
     pub(super) seen: Vec<Observed>,
-    /// Whether the client also used the id for another transaction. A lookup by id then cannot give the outcome of the
-    /// current transaction.
+    /// Whether the client also used this transaction's id for another transaction. If so, a lookup by id cannot give
+    /// the outcome of this transaction.
     pub(super) reused: bool,
 }
 
@@ -70,7 +70,7 @@ pub struct Client {
     /// The last transaction, with the outcome that the client knows.
     pub last: Option<(TransactionId, TransactionOutcome)>,
     pub(super) number: usize,
-    /// Offset by which the issue time of new ids is ahead of true time.
+    /// How far the issue time of new transaction ids is ahead of true time, in milliseconds.
     pub(super) ids_ahead_ms: u64,
     banker: bool,
     pub(super) chosen: TransactionPlan,
@@ -602,8 +602,9 @@ impl Client {
         self.commit(now, &absent, values, true)
     }
 
-    /// Commits on the condition that no key has changed since it was read. By default, read checks verify this. If
-    /// `tested` is true, explicit key conditions verify it instead for written keys and for keys at odd indexes.
+    /// Commits on the condition that no key has changed since it was read. By default, the commit has a read check for
+    /// each key. If `tested` is true, written keys and keys at odd indexes get an explicit key condition instead of a
+    /// read check.
     fn commit(&mut self, now: Time, seen: &[Observed], values: Vec<Option<Bytes>>, tested: bool) -> ClientAction {
         let Some(open) = &mut self.open else {
             return ClientAction::Done;
@@ -634,7 +635,8 @@ impl Client {
             condition: unchanged(seen),
             mutation: Mutation::Put { value, ttl: None },
         };
-        // Each write has its own client id, so that the issue time of the id is never too old.
+        // Each write uses a new client id with the current issue time, so that its idempotency key is never rejected as
+        // expired.
         let idempotency = IdempotencyKey {
             client: ClientId((self.number as u64 + 1) * 1_000_000 + self.ids),
             sequence: Sequence(1),

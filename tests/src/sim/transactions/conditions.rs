@@ -17,7 +17,7 @@ impl ActiveTransaction {
 }
 
 impl Client {
-    /// Logs the versions of the committed lists.
+    /// Logs the new version of each list that the commit wrote.
     pub(super) fn note_written(&mut self, parts: &[CommittedPart]) {
         let Some(open) = &self.open else { return };
         let (Ticket::Lists(_), Some(commit)) = (&open.ticket, &open.commit) else {

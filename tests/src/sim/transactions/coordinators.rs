@@ -134,8 +134,8 @@ impl World {
     /// Handles a client's call. A process that is off refuses the connection.
     pub(super) fn called(&mut self, number: usize, call: Call) {
         let (client, attempt) = (call.client, call.attempt);
-        // After the load has stopped, drop background calls such as duplicate commits, because they would arrive too
-        // late for the final checks. Keep the calls of test scripts, which always run without load.
+        // After the load has stopped, drop background calls such as duplicate commits. Such calls would arrive too late
+        // for the final checks. Do not drop the calls of test scripts, because scripts always run without load.
         if attempt > FIRST_ASIDE && !self.load && !self.transactions.is_story(client, attempt) {
             return;
         }
@@ -199,7 +199,8 @@ impl World {
         })
     }
 
-    /// Passes an input to the core and executes the effects, until the coordinator crashes.
+    /// Passes an input to the coordinator's core and executes the resulting effects. If the coordinator crashes, the
+    /// remaining effects are not executed.
     pub(super) fn feed(&mut self, number: usize, input: Input) {
         let coordinator = &mut self.transactions.coordinators[number];
         let now = coordinator.now(self.now);

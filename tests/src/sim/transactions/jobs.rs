@@ -15,7 +15,8 @@ pub enum Job {
     Lists {
         /// The lists, and whether to append to each.
         touched: Vec<(usize, bool)>,
-        /// Whether the commit validates the written lists and some other lists with conditions instead of read checks.
+        /// Whether the commit uses key conditions instead of read checks for the written lists and for some of the
+        /// lists that were only read.
         tested: bool,
         /// Whether a job without appends uses a consistent read. Such a job needs no commit.
         consistent: bool,
@@ -39,7 +40,7 @@ pub enum Job {
         list: usize,
         /// Whether to append.
         append: bool,
-        /// Whether to read by a scan.
+        /// Whether to read the list with a scan instead of a get.
         scan: bool,
     },
     /// Rewrites an account with its current balance, without a coordinator.
@@ -84,8 +85,9 @@ pub enum ClientAction {
     Broken(String),
 }
 
-/// Adds a key to a commit and requires the key to be unchanged. With `tested`, a condition verifies this; otherwise a
-/// read check does. If `value` is given, the commit also writes the value.
+/// Adds a key to a commit, with the requirement that the key has not changed since `seen` was read. The requirement is
+/// a key condition if `tested` is true, and a read check otherwise. If `value` is given, the commit also writes the
+/// value.
 pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, value: Option<Bytes>, tested: bool) {
     let (keyspace, key) = (item.keyspace.clone(), item.key.key.clone());
     if tested {

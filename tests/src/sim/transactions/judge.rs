@@ -13,8 +13,8 @@ use fulcrum_shard_node::node::Unfinished;
 use fulcrum_types::{Fsync, GroupId, NodeId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum time that a transaction stays in doubt, once the home group and the participant have primaries (see
-/// `docs/transactions.md`).
+/// Maximum time that a transaction may stay in doubt. The time counts from when both the home group and the participant
+/// have a primary (see `docs/transactions.md`).
 const IN_DOUBT_MAX: Time = 5 * SEC;
 /// Interval between checks for transactions in doubt.
 const LOOK: Time = 20 * MS;
@@ -96,7 +96,7 @@ fn check_in_doubt(world: &mut World, since: &mut BTreeMap<(GroupId, TransactionI
     since.retain(|known, _| found.contains(known));
     for known in found {
         let first = *since.entry(known).or_insert(now);
-        // Allow 5 % more, because clocks run at different rates and ticks take time.
+        // Allow 5 % more than `IN_DOUBT_MAX`, because clocks run at different rates and timers fire only on ticks.
         if now - first > IN_DOUBT_MAX + IN_DOUBT_MAX / 20 {
             let (group, id) = known;
             return world.fail(

@@ -12,7 +12,7 @@ use crate::sim::world::{SimulationEvent, World};
 use fulcrum_shard_node::event::{Event, Output, RequestId};
 use fulcrum_types::{Answer, GroupId, GroupRequest, NodeId, Operation, TransactionAnswer};
 
-/// The step of processing a request just before which the primary crashes.
+/// When the primary crashes while it processes a request. The crash happens just before the named step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashStep {
     /// Crash before the request is written to the log. The machine has only received it.

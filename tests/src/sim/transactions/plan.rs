@@ -20,7 +20,8 @@ pub struct TransactionPlan {
     pub bankers: u32,
     /// Options of each coordinator's two-phase commit core.
     pub options: Options,
-    /// Probability that a coordinator crashes before an effect, per million.
+    /// Coordinator crashes per million effects of the two-phase commit core. The coordinator crashes just before it
+    /// would execute the effect.
     pub crash_ppm: u32,
     /// Longest time until a crashed coordinator restarts.
     pub away_max: Time,
@@ -38,16 +39,16 @@ pub struct TransactionPlan {
     pub repeated: u32,
     /// Percentage of operations on one key without a coordinator.
     pub plain: u32,
-    /// Whether backups run at the same time.
+    /// Whether the simulation takes backups while the transactions run.
     pub backups: bool,
     /// How far the issue time of a new transaction id is backdated, in milliseconds. One value is chosen at random.
     /// Some are close to the maximum transaction age, so that attempts exceed that age while in flight.
     pub issued_before_ms: Vec<u64>,
 }
 
-/// Returns the plan of a seed with transactions. It uses the nodes and faults of the plan without transactions, and has
-/// two keyspaces. Either both are `sync`, or the first one is `raft` or `paxos` and the second one can have another
-/// mode.
+/// Returns the plan of a seed with transactions. It uses the same nodes and faults as the seed's plan without
+/// transactions, and has two keyspaces. If the first keyspace is `sync`, the second is too. If the first is `raft` or
+/// `paxos`, the second can have a different mode.
 #[must_use]
 pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     let nodes_only = PlanOptions {
@@ -57,8 +58,8 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
     };
     let mut plan = Plan::of(seed, nodes_only);
     if plan.profile == Profile::BeyondBound {
-        // If clock rates exceed the drift limit, leases guarantee nothing. Linearizable reads depend on leases, so use
-        // another profile.
+        // Replace the `BeyondBound` profile. Its clock rates exceed the drift limit, so leases guarantee nothing, and
+        // the linearizable reads of transactions depend on leases.
         let profile = Profile::Swarm;
         plan = Plan::of(seed, PlanOptions { profile, ..nodes_only });
     }
@@ -70,12 +71,12 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         .flat_map(|keyspace| groups(&plan.map, keyspace, keys))
         .collect();
     plan.load.processes = 0;
-    // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still reproduce
-    // their bugs.
+    // Coalesce writes for one seed in seven. The condition excludes the regression seeds in `seeds.txt`, because
+    // coalescing would change their runs, and they might no longer reproduce their bugs.
     plan.coalesces_writes = seed % 7 == 6;
     plan.safety = rng.range(3, 6) * SEC;
-    // Select by seed number. No regression seed in `seeds.txt` satisfies this condition, so those seeds still reproduce
-    // their bugs.
+    // Enable backups based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds still
+    // reproduce their bugs.
     let backups = matches!(seed % 11, 4 | 6 | 8 | 10);
     plan.transactions = Some(TransactionPlan {
         backups,
@@ -87,16 +88,16 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
 fn first_mode(seed: u64, choice: Option<Mode>) -> Mode {
     match (choice, seed % 9) {
         (Some(mode), _) if !mode.may_lose_writes() => mode,
-        // Select by seed number. No regression seed in `seeds.txt` falls into these two cases, so those seeds still
-        // reproduce their bugs.
+        // Select `raft` or `paxos` based on the seed number. No regression seed in `seeds.txt` selects either, so those
+        // seeds still reproduce their bugs.
         (None, 3) => Mode::Raft,
         (None, 7) => Mode::Paxos,
         _ => Mode::Sync,
     }
 }
 
-/// Adds a second keyspace with its own number of groups. If the first keyspace is `raft` or `paxos`, the mode can
-/// differ too. All other options are the same.
+/// Returns the plan's cluster map with a second keyspace added. The second keyspace copies the options of the first,
+/// except for the number of groups. If the first keyspace is `raft` or `paxos`, the mode can differ too.
 fn map(plan: &Plan, rng: &mut Rng) -> ClusterMap {
     let mut map = ClusterMap::clone(&plan.map);
     let first = map.keyspace(KeyspaceId(1)).map(|keyspace| keyspace.options.clone());

@@ -144,7 +144,7 @@ impl World {
         }
     }
 
-    /// Counts the transaction crash points that this node's imminent crash covers. A crash point is the step that a
+    /// Counts the transaction crash points of a node that is about to crash. A crash point is the step that a
     /// transaction has reached in a group that the node leads.
     pub(in crate::sim) fn note_rows_of_node(&mut self, node: NodeId) {
         if self.transactions.coordinators.is_empty() {

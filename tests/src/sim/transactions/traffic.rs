@@ -16,7 +16,7 @@ use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError, Tran
 
 /// Attempt numbers from this value up identify background calls. No client waits for the response to such a call.
 pub(super) const FIRST_ASIDE: u64 = 1 << 40;
-/// Maximum time from the response to a commit until a duplicate of the commit is sent.
+/// Maximum delay before a duplicate of a commit request is sent, counted from the end of the client's transaction.
 const REPEATED_WITHIN: Time = 6 * SEC;
 
 /// How long a script waits for a response.

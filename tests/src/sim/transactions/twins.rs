@@ -20,7 +20,8 @@ pub struct ReusedId {
 }
 
 impl Client {
-    /// Creates another transaction with the same id, which appends to one list.
+    /// Creates a second transaction that reuses the id of the current transaction. The second transaction appends to
+    /// one list.
     pub(super) fn use_id_twice(&mut self, now: Time) {
         let Some(open) = &mut self.open else { return };
         let place = self.rng.below(open.items.len() as u64) as usize;

@@ -18,7 +18,7 @@ pub const OPENING: i64 = 100;
 pub struct Call {
     /// The client.
     pub client: usize,
-    /// The client's number for the call.
+    /// The number that the client gave this call, to match the response to it.
     pub attempt: u64,
     /// The timeout, in nanoseconds.
     pub timeout: u64,

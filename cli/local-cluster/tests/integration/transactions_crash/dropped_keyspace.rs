@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns keys of three groups. The home group is in `accounts`. The other two keys, also returned separately, are in
-/// `stock`.
+/// Returns three keys in different groups: one in `accounts`, which has the home group, and two in `stock`. Also
+/// returns the two `stock` keys separately.
 fn across(world: &World, map: &fulcrum_common::ClusterMap, name: &str) -> (Vec<NamedKey>, [NamedKey; 2]) {
     let home = key("accounts", name);
     let mut groups = Vec::new();

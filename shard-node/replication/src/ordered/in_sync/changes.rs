@@ -87,8 +87,8 @@ impl Changes {
         self.in_flight.take_if(|a| a.id == id);
     }
 
-    /// Marks the outcome of the attempt in flight as unknown once `after` has elapsed without a response. A later
-    /// response then only updates the known configuration.
+    /// Marks the outcome of the attempt in flight as unknown if no response has arrived within `after`. A response that
+    /// arrives later only updates the known configuration.
     pub(in crate::ordered) fn expire(&mut self, now: Mono, after: Duration) -> bool {
         match &self.in_flight {
             Some(attempt) if now.since(attempt.since) >= after => {

@@ -69,8 +69,8 @@ impl OrderedReplica {
         if self.is_voting() && !matches!(reason, CampaignReason::NewGroup | CampaignReason::Forced) {
             return self.campaign_for_votes(now, effects);
         }
-        // The proposal depends on the hard state: the data id, any forced start, and the primary that the proposal
-        // deposes. A crash must not lose the hard state, so wait until it is durable.
+        // Propose this replica as primary only when the hard state is durable, so that a crash cannot lose what the
+        // proposal depends on: the data id, any forced start, and the identity of the deposed primary.
         if !self.changes.may_try(now.mono) || self.disk.after_hard_state().is_some() {
             return;
         }
@@ -135,8 +135,8 @@ impl OrderedReplica {
             return false;
         };
         let followers = probing.replies.iter().filter(|(_, reply)| reply.healthy);
-        // A restarted primary may campaign however few peers answered. It does not know yet which peers are reachable,
-        // and its proposal keeps all members in the in-sync set.
+        // A restarted primary may campaign even if few peers or none answered. It does not know yet which peers are
+        // reachable, and its proposal keeps all members in the in-sync set.
         let in_reach = restarted || 1 + followers.clone().count() >= self.enough_members();
         let all_answered = in_reach && rivals.iter().all(|n| probing.replies.contains_key(n));
         if !all_answered && now.mono.since(probing.since) < self.answer_timeout() {
@@ -151,8 +151,8 @@ impl OrderedReplica {
         self.backup.campaign.reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
         self.backup.campaign.probing = None;
         if defers {
-            // If another member has a longer log, reset `deferrals` so that the next probe uses the full timeout. That
-            // member may be restarting.
+            // If another member has a longer log, reset `deferrals` so that the next probe waits the longest time for
+            // answers. That member may be restarting and slow to answer.
             let deferrals = self.backup.campaign.deferrals.saturating_add(1);
             self.backup.campaign.deferrals = if may_lack { 0 } else { deferrals };
             self.backup.campaign.triggered_by_peer = false;
@@ -221,9 +221,9 @@ impl OrderedReplica {
         }
     }
 
-    /// Returns the other members of the in-sync set that can campaign. The configured primary is included only if this
-    /// replica has restarted, because the primary may have restarted too. A restarted replica needs their log extents
-    /// to detect whether its own disk is an older copy.
+    /// Returns the other members of the in-sync set that can campaign. The configured primary counts only if this
+    /// replica has restarted, because the primary may have restarted too. A restarted replica compares its log with the
+    /// logs of these members to detect whether its own disk is an older copy.
     fn rivals(&self) -> Vec<NodeId> {
         let c = &self.hard.configuration;
         let others = c.in_sync.iter().map(|m| m.node).filter(|n| *n != self.me.node);

@@ -1,8 +1,8 @@
 //! Minimum time between two failovers of a group. It prevents cascading failovers.
 //!
 //! A primary can be slow because it has just taken over or because the machine is overloaded. That must not trigger
-//! another failover immediately. After a failover, replicas therefore wait for a pause before they campaign against a
-//! silent primary. A failover within twice the current pause doubles the pause.
+//! another failover immediately. After a failover, replicas therefore pause before they try to replace a silent
+//! primary. The pause doubles if the next failover happens within twice the current pause.
 //!
 //! The wait ends early if the primary cannot return, because its node has no lease at the metadata store or because it
 //! has lost its data. Safety does not depend on these pauses. It depends only on promises and compare-and-swap.
@@ -67,8 +67,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Handles a probe from `from`. If the sender is the configured primary, the probe shows that it has restarted and
-    /// no longer leads its epoch, so it is recorded as gone.
+    /// Records `from` as gone if it is the configured primary and has sent a `Probe` message in the current epoch. An
+    /// acting primary sends no such message, so `from` must have restarted and no longer leads the epoch.
     pub(in crate::ordered) fn note_deposed(&mut self, from: NodeId, header: Header) {
         if header.epoch == self.hard.configuration.epoch {
             self.on_lease_gone(from);

@@ -9,9 +9,10 @@
 //! - It is no longer a replica of the group.
 //! - Its node is about to stop.
 //!
-//! The primary adds a learner that has persisted all committed entries in this epoch. Commits wait for the learner as
-//! soon as the change is proposed. Under load, a learner that is slower than the members would never quite catch up. In
-//! `sync`, commits therefore wait briefly for a learner that has almost caught up.
+//! The primary adds a learner to the set once the learner has persisted all committed entries in this epoch. Commits
+//! start to wait for the learner when that change is proposed. Under load, a learner that is slower than the members
+//! would never quite catch up. In `sync`, the primary therefore delays commits briefly when a learner has almost caught
+//! up.
 
 use crate::contract::Effect;
 use crate::ordered::core::OrderedReplica;
@@ -19,7 +20,8 @@ use crate::ordered::progress::{Flow, PeerProgress};
 use fulcrum_types::{GroupConfiguration, Index, Member, Mode, Mono, Now};
 use std::time::Duration;
 
-/// Maximum number of times that the log size limit for a catching-up learner doubles.
+/// The log may grow up to a size limit while a learner catches up. This is the maximum number of times that the limit
+/// doubles.
 const MAX_DOUBLINGS: u32 = 4;
 
 /// Limits within which a member stays in the in-sync set.
@@ -77,9 +79,11 @@ impl OrderedReplica {
     /// Removed members cannot take over. If clients cannot reach this primary either, the group would then be
     /// unavailable until the fault ends. The primary therefore first gives the silent members time to take over:
     ///
-    /// - If the primary can accept writes without the silent members, it waits one additional `grace`.
-    /// - Otherwise, removing them would only restore reads, so the primary waits two additional `grace` periods. It
-    ///   waits longer while the pause after a recent failover prevents them from taking over.
+    /// - If the primary can accept writes without the silent members, it removes them after `silent_after` plus one
+    ///   `grace`.
+    /// - Otherwise, removing them would only restore reads, so the primary waits `silent_after` plus two `grace`
+    ///   periods. It does not remove them at all during the pause after a recent failover, because they cannot take
+    ///   over during that pause.
     fn tolerance_when_short(&self, now: Mono, left: usize) -> Tolerance {
         let options = &self.options;
         let writes_stop = left < options.min_in_sync;
@@ -191,15 +195,17 @@ impl OrderedReplica {
     pub(in crate::ordered) fn joins(&self, now: Mono, peer: &PeerProgress) -> bool {
         let Some(primary) = &self.primary else { return false };
         // Choose the index that a learner must hold to join the in-sync set. In `sync`, commits wait for every backup,
-        // so the learner must hold all committed entries. In the other modes, a learner under load never gets that far.
-        // There it needs only a small lag, this epoch's no-op and the entries that mode rule 4 protects.
+        // so the learner must hold all committed entries. In the other modes, commits do not wait for the learner, so
+        // under load it never holds all of them. In those modes it needs only a small lag, this epoch's no-op and the
+        // entries that mode rule 4 protects.
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,
             Mode::Raft | Mode::Paxos => primary.noop,
         };
-        // The primary's log must still contain the entries that the learner lacks. If the learner later becomes primary
-        // without these entries, the loss certificate must list them.
+        // The learner may join only if this primary's log still contains every entry that the learner lacks. After it
+        // joins, it can become primary before it has received those entries. They are then lost, and this log is needed
+        // to list them in the loss certificate.
         let kept = peer.persisted >= self.log.compacted().index;
         let (last, current) = (self.log.last().index, self.hard.configuration.version);
         let near = peer.is_near(now, last, current, &self.options);
@@ -259,7 +265,8 @@ impl OrderedReplica {
     }
 
     /// Highest index that every member of the in-sync set has on disk. In `raft` and `paxos`, commits do not wait for
-    /// every voter. This function therefore ignores voters that are silent or lag too far. They get a snapshot later.
+    /// every voter, so this function ignores voters that are silent or lag too far. The ignored voters get a snapshot
+    /// later.
     pub(in crate::ordered) fn held_by_all(&self, now: Mono) -> Index {
         let Some(primary) = &self.primary else {
             return Index::ZERO;
@@ -279,8 +286,8 @@ impl OrderedReplica {
     /// Highest index up to which the primary may compact its log. The primary keeps the entries that members of the
     /// in-sync set need. Up to a size limit, it also keeps the entries that learners need after their snapshot.
     ///
-    /// If a learner still cannot catch up after a transfer, the limit for the next transfer doubles. The learner
-    /// eventually catches up, unless writes arrive faster than it can persist them.
+    /// If a learner still cannot catch up after a snapshot transfer, the size limit doubles for the next transfer. The
+    /// learner eventually catches up, unless writes arrive faster than it can persist them.
     pub(in crate::ordered) fn needed_by_peers(&self, now: Mono) -> Index {
         let needed = self.held_by_all(now);
         let Some(primary) = &self.primary else { return needed };

@@ -21,14 +21,15 @@ use std::time::Duration;
 /// [`OrderedReplica::may_have_reverted`].
 const CAUTIOUS_GRACES: u32 = 4;
 
-/// Number of epochs that a voter skips if its disk may be an older copy. See [`OrderedReplica::skip_forgotten_epochs`].
+/// Number of epochs by which a voter advances its epoch if its disk may have reverted to an older copy. See
+/// [`OrderedReplica::skip_forgotten_epochs`].
 const FORGOTTEN_EPOCHS: u64 = 100;
 
 /// An election in which this replica is a candidate.
 #[derive(Clone, Debug)]
 pub(in crate::ordered) struct Election {
     pub(super) epoch: Epoch,
-    /// In a planned hand-over, when the old primary gave up its lease.
+    /// The time at which the old primary gave up its lease. Set only in a planned hand-over.
     given_up_at: Option<Mono>,
     /// The voters that have voted for this replica, and the ends of their logs. Does not include this replica.
     pub(super) votes: Vec<(Member, LogPosition)>,
@@ -124,7 +125,8 @@ impl OrderedReplica {
 
     /// How long an election may take before another candidate begins the next one. The timeout doubles with each epoch
     /// that has begun without a known primary, up to 8 times `retry_after`. Without this backoff, candidates with slow
-    /// links or disks would interrupt each other forever. Skipped epochs do not count.
+    /// links or disks would interrupt each other forever. Epochs that `skip_forgotten_epochs` skipped do not double the
+    /// timeout.
     fn election_time(&self) -> Duration {
         let failed = self.hard.epoch.0.saturating_sub(self.hard.configuration.epoch.0);
         self.options.retry_after * (1 << (failed % FORGOTTEN_EPOCHS).min(3))
@@ -159,8 +161,8 @@ impl OrderedReplica {
         self.count_votes(now, effects);
     }
 
-    /// Asks the voters that have not voted yet, at most once per heartbeat interval. The request waits until vote and log
-    /// are durable, because the votes depend on both.
+    /// Requests a vote from each voter that has not voted yet, at most once per heartbeat interval. The request is sent
+    /// only when this replica's own vote and its log are durable, because the other votes depend on both.
     fn request_votes(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let envelope = match planted!(self, RequestBeforeDurable) {
             true => self.envelope_after(now, None),
@@ -256,8 +258,8 @@ impl OrderedReplica {
             self.backup.campaign.triggered_by_peer = true;
         }
         if !self.confirmed && now.mono >= self.backup.campaign.next_search {
-            // Start the group here if too many disks have reverted. `search` normally does this, but the call to
-            // `ask_for_extents` below postpones the next `search`.
+            // If too many disks have reverted to older copies, try to start the group now. `search` normally makes this
+            // attempt, but the call to `ask_for_extents` below postpones the next `search`.
             self.start_after_reversion(now, effects);
             self.ask_for_extents(now, effects);
         }
@@ -296,8 +298,8 @@ impl OrderedReplica {
         self.envelope(now).send(from, Body::Vote { last }, effects);
     }
 
-    /// Whether this replica may vote for a candidate with this header and log (voting rule 1). Does not check whether it
-    /// has voted already.
+    /// Whether this replica may vote for a candidate with this header and log (voting rule 1). Does not check whether
+    /// it has voted already.
     fn may_vote(&self, now: Now, header: Header, last: LogPosition, given_up_at: Option<Mono>) -> bool {
         // In a planned hand-over, the old primary has released the promises for its heartbeats up to `given_up_at`.
         let acknowledged = self.backup.heartbeat_ack;
@@ -314,8 +316,8 @@ impl OrderedReplica {
             && !self.may_have_reverted(now, last)
     }
 
-    /// Whether this replica must not support the candidate yet, because both of them may lack entries that this replica
-    /// once acknowledged.
+    /// Whether this replica must not support the candidate yet. That is the case if this replica's disk may have
+    /// reverted to an older copy, and the candidate may lack entries that this replica once acknowledged.
     ///
     /// After a restart, this replica's disk can be an older copy, so its own log cannot show whether the candidate is
     /// up to date. The replica therefore compares the candidate's log with those of all other voters. If those voters
@@ -336,8 +338,8 @@ impl OrderedReplica {
         })
     }
 
-    /// Skips `FORGOTTEN_EPOCHS` epochs before this replica takes part in an election. It skips them only if its disk
-    /// may be an older copy and it has not read the newest epoch from the metadata store.
+    /// Advances the epoch by `FORGOTTEN_EPOCHS` before this replica takes part in an election. Does so only if the disk
+    /// may have reverted to an older copy and the replica has not read the newest epoch from the metadata store.
     ///
     /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election reused one of
     /// these epochs, two different entries could have the same position, and no replica would notice.

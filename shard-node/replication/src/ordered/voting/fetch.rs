@@ -66,7 +66,8 @@ impl OrderedReplica {
         }
     }
 
-    /// Asks the voter with the most advanced log for the entries that this replica lacks. Returns whether any are missing.
+    /// Asks the voter with the most advanced log for the entries that this replica lacks. Returns whether any are
+    /// missing.
     pub(super) fn fetch_missing(&mut self, now: Now, effects: &mut Vec<Effect>) -> bool {
         let Some(election) = &self.backup.campaign.election else {
             return false;
@@ -76,9 +77,9 @@ impl OrderedReplica {
             .votes
             .iter()
             .filter(|(_, last)| advanced(*last) > advanced(own));
-        // Prefer the voter that is already sending a snapshot to this replica, because it resends lost chunks only on
-        // request. Drop this preference when the transfer ends. Otherwise the entries of two voters could overwrite
-        // each other forever.
+        // Prefer a voter that is already sending a snapshot to this replica, because that voter resends lost chunks
+        // only on request. The preference must end with the transfer. Otherwise this replica could switch between two
+        // voters forever, each time overwriting the entries of one with those of the other.
         let incomplete = self.backup.incoming.as_ref().filter(|incoming| !incoming.is_complete);
         let sending = incomplete.map(|incoming| incoming.source.0);
         let Some((voter, _)) = ahead.max_by_key(|(voter, last)| (Some(voter.node) == sending, advanced(*last))) else {

@@ -2,9 +2,9 @@
 //!
 //! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the
 //! group's configuration, so that routers find the primary and placement sees which replicas have caught up. No
-//! election, commit or read waits for the record. Each copy is a configuration that was in force, so replicas can adopt
-//! it like one from a peer. The primary copies a configuration only after the no-op that follows it (the barrier) is
-//! committed. Placement can therefore safely tell removed voters to delete their data.
+//! election, commit or read waits for the record. The copy is always a configuration that was in force, so a replica
+//! can adopt it as if a peer had sent it. The primary copies a configuration only after it has committed the no-op that
+//! follows the change (the barrier). Placement can therefore safely tell removed voters to delete their data.
 
 use crate::contract::{CasId, CasOutcome, Effect};
 use crate::ordered::core::OrderedReplica;

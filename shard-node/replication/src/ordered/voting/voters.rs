@@ -54,8 +54,9 @@ impl OrderedReplica {
         self.replicate(now, effects);
     }
 
-    /// The nodes that should hold a replica, and the version of the record that lists them. Ignores a record that is
-    /// older than the list in force, because the metadata store can have been restored from a backup.
+    /// Returns the nodes that should hold a replica, and the version of the metadata record that lists them. If that
+    /// record is older than the current configuration, returns the configuration's list instead: the metadata store may
+    /// have been restored from a backup.
     fn desired_replicas(&self) -> (&[NodeId], ConfigVersion) {
         let c = &self.hard.configuration;
         let record = self.record.as_ref().filter(|r| r.store_version() >= c.store_version());
@@ -91,7 +92,8 @@ impl OrderedReplica {
             fewer.push(returned);
             fewer.sort_unstable();
         }
-        // Never remove a voter if too few of the remaining voters are responsive to commit the barrier.
+        // Remove the voter only if a majority of the remaining voters is responsive. That majority must commit the
+        // no-op that follows the change.
         let able = fewer.iter().filter(|m| answers(m)).count() * 2 > fewer.len();
         able.then_some(fewer)
     }

@@ -22,7 +22,7 @@ pub(super) const DATA: &str = "/var/lib/fulcrum";
 const ETCD_DATA: &str = "/var/lib/etcd";
 const FAILPOINTS: &str = "/run/fulcrum-failpoints";
 const CLUSTER: &str = "chaos";
-/// Large enough for the storage engine's journals and the data of one run.
+/// Mount options of a small in-memory disk. Its 256 MiB hold the storage engine's journals and the data of one run.
 const SMALL_DISK: &str = "size=256m,uid=10001,gid=10001,mode=0755";
 
 /// Name of the container of a member or of its machine.

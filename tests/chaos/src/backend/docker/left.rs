@@ -1,7 +1,8 @@
 //! Removes the Docker resources that killed invocations of the chaos tool left behind. Finds them by their label.
 //!
-//! Blocked links, pauses and full disks exist only in a cluster's containers and volumes, so removing those also
-//! removes the faults. Clusters with a locked directory are skipped, because a running invocation still uses them.
+//! Blocked links, pauses and full disks exist only in a cluster's containers and volumes. Removing the containers and
+//! volumes therefore removes the faults too. A cluster is skipped if its directory is locked, because a running
+//! invocation still uses the cluster.
 
 use super::super::process::folder;
 use super::composition::LABEL;

@@ -16,8 +16,8 @@
 //! resources that it created. If an invocation is killed, the next one removes the leftovers ([`left`]) before it
 //! starts a cluster.
 //!
-//! Delayed links are not supported. The kernel may lack `netem`, and the proxies of [`super::process`] identify senders
-//! by the processes of this machine.
+//! Delayed links are not supported. The kernel may lack `netem`, and the proxies of [`super::process`] cannot identify
+//! a sender that runs in a container.
 
 mod composition;
 mod disks;
@@ -43,7 +43,7 @@ use std::time::Duration;
 
 const SERVICE_PORT: u16 = 7400;
 const METRICS_PORT: u16 = 7500;
-/// A running member answers within this time. A paused one does not answer at all.
+/// Time limit for a response. A running member answers within this time, and a paused member does not answer at all.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(200);
 const FILE: &str = "compose.json";
 
@@ -176,7 +176,7 @@ impl Docker {
                 address: address.to_owned(),
                 pid,
             }),
-            _ => bail!("the machine of {member} does not run; see `docker logs {name}`"),
+            _ => bail!("the machine of {member} is not running; see `docker logs {name}`"),
         }
     }
 

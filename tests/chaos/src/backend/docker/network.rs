@@ -91,7 +91,7 @@ impl Network {
         self.iptables(link.to, &rule).await.map(drop)
     }
 
-    /// Returns the blocked links to a member, according to its own packet filter.
+    /// Returns the blocked links that lead to member `to`, according to that member's packet filter.
     async fn partitions_into(&self, to: Member) -> Result<Vec<Link>> {
         let rules = self.iptables(to, &["--list-rules", "INPUT"]).await?;
         Ok(sources(&rules)

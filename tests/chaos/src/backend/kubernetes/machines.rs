@@ -1,7 +1,7 @@
 //! Faults of the machines on which pods run: Docker containers that can be paused, restarted and drained.
 //!
-//! The backend does not trust the state that Docker reports. It also checks that a paused or stopped machine does not
-//! answer requests from another machine.
+//! The backend does not rely only on the state that Docker reports. It also checks that a paused or stopped machine
+//! does not answer requests from another machine.
 
 use super::super::MachineFault;
 use super::command::{Release, inside, output};
@@ -71,8 +71,8 @@ pub(super) async fn heal(machine: &str) -> Result<()> {
     }
 }
 
-/// Script that sends a health check to the pod at address `$1` from another machine. Any response within one second
-/// counts.
+/// Script that sends a health check to the pod at address `$1`. It runs on a machine other than the pod's. The pod
+/// counts as reachable if any response arrives within one second.
 const ASK: &str = r#"
 timeout 1 bash -c 'exec 3<>"/dev/tcp/$0/9400" && printf "GET /healthz HTTP/1.0\r\n\r\n" >&3 && head -c 5 <&3' "$1" 2>/dev/null; true"#;
 

@@ -72,8 +72,8 @@ pub struct Setup {
     pub release: Release,
     /// Expected number of shard-nodes.
     pub nodes: u64,
-    /// Whether clients connect to any router through any machine, as with the release's own service. Needed for
-    /// scenarios that move routers.
+    /// Whether a connection to any machine can reach any router, as it does through the release's own Kubernetes
+    /// service. Scenarios that move routers between machines need this setting.
     pub any_router: bool,
 }
 
@@ -85,7 +85,7 @@ const NO_FILL: &str = "volumes are directories on a disk that all machines share
 /// Which faults this backend can inject.
 #[must_use]
 pub fn offer() -> SupportedFaults {
-    let no_unheard = "the network of a pod disappears with the pod, and its partition too";
+    let no_unheard = "killing a pod removes its network, which also ends the partition";
     SupportedFaults::new([
         (Ability::Partition, Ok(())),
         (Ability::Delay, Err(NO_DELAY.to_owned())),

@@ -35,7 +35,8 @@ pub(super) async fn open(release: &Release, machines: &BTreeMap<String, String>,
     }
 }
 
-/// Creates the service so that every machine forwards to any router. Returns the addresses of all machines.
+/// Creates the Kubernetes service in a mode where each machine can forward connections to any router. Returns the
+/// addresses of all machines.
 pub(super) async fn open_to_any(release: &Release, machines: &BTreeMap<String, String>) -> Result<Vec<String>> {
     let port = make(release, "Cluster").await?;
     Ok(machines.values().map(|address| format!("{address}:{port}")).collect())

@@ -1,8 +1,10 @@
-//! Finds the pods of a release, assigns them to members, and finds their processes.
+//! Finds the pods of a Helm release, the [`Member`] that each pod runs, and the main process of each pod.
 //!
-//! The chart defines the pod names: `NAME-shard-node-0` is node 1. The machine's cgroups show which process belongs to
-//! a pod. Every container runtime includes the pod's uid and the container's id in the cgroup names. The main process
-//! of a container has process id 1 in its own namespace. This module therefore works with every container runtime.
+//! The chart defines the pod names: `NAME-shard-node-0` is node 1.
+//!
+//! The search for a pod's processes works with every container runtime, because it relies on only two facts:
+//! - The names of the machine's cgroups include the pod's uid and the container's id.
+//! - The main process of a container has process id 1 in its own namespace.
 
 use super::super::{Condition, Member};
 use super::command::{Release, inside};
@@ -96,7 +98,7 @@ impl Pod {
     }
 }
 
-/// All members with their pods. etcd can have several.
+/// The pods of each member. The etcd member can have several pods.
 pub(super) type Pods = BTreeMap<Member, Vec<Pod>>;
 
 /// Queries all pods of a release.

@@ -1,8 +1,10 @@
 //! Kills and terminates pods, and prevents them from restarting until the scenario allows it.
 //!
 //! A `StatefulSet` immediately replaces a deleted pod, on the machine that has the pod's volume. A taint on that
-//! machine keeps the new pod pending. The taint does not affect running pods. A router pod could be replaced on another
-//! machine, so the tool kills only its process. The kubelet then restarts the container in the same pod.
+//! machine keeps the new pod pending. The taint does not affect running pods.
+//!
+//! A taint cannot keep a router down, because its new pod could start on another machine. To kill a router, the tool
+//! therefore kills the process and does not delete the pod. The kubelet then restarts the container in the same pod.
 
 use super::super::Member;
 use super::command::{Release, inside, output};
@@ -11,7 +13,7 @@ use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Taint of machines on which a killed pod must not start yet.
+/// Key of the Kubernetes taint that prevents the replacement of a killed pod from starting on a machine.
 const TAINT: &str = "fulcrum-chaos";
 
 /// Kills members and tracks those that must not restart yet.

@@ -68,7 +68,7 @@ pub(in crate::backend) async fn passage_by(
     }
 }
 
-/// Whether a connection from a namespace gets a response. A refused connection counts as a response.
+/// Whether an attempt to connect from a namespace to the address `to` gets a response. A refusal counts as a response.
 pub(in crate::backend) async fn reaches(from: &[String], to: &str) -> Result<bool> {
     let own = std::env::current_exe().context("cannot determine the path of this program")?;
     let reached = inside(&own, from, &["reach", to])?

@@ -134,7 +134,7 @@ pub fn offer(links: Links) -> SupportedFaults {
     ])
 }
 
-/// Large enough for the storage engine's journals and the data of one run.
+/// Size of a small disk. It is large enough for the storage engine's journals and the data of one run.
 const SMALL_DISK_BYTES: u64 = 256 * 1024 * 1024;
 const FILLER: &str = "filler";
 /// Size of one write when a disk is filled.

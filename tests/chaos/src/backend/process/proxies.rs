@@ -222,7 +222,8 @@ impl MemberProxy {
         pids.into_iter().find(|(_, pid)| holds(*pid)).map(|(member, _)| member)
     }
 
-    /// Returns the links in both directions. Returns `None` for clients, whose traffic is never held back.
+    /// Returns the controls of the two links between `caller` and this proxy's member, one per direction. Returns
+    /// `None` if the caller is a client, because client traffic is never blocked or delayed.
     fn links(&self, caller: Option<Member>) -> Option<[Arc<LinkControl>; 2]> {
         let other = caller?;
         let there = Link {
@@ -259,7 +260,7 @@ async fn connect(client: TcpStream, back: SocketAddr, links: Option<[Arc<LinkCon
     tokio::join!(pass(from_client, to_server, there), pass(from_server, to_client, back));
 }
 
-/// Forwards data until one side closes the connection.
+/// Forwards data in one direction until one side closes the connection.
 async fn pass(from: OwnedReadHalf, mut to: OwnedWriteHalf, gate: Option<Arc<LinkControl>>) {
     let (sender, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
     let reading = async move {
