@@ -191,7 +191,7 @@ impl JournalWriter {
                     notifier(done);
                 }
                 Job::Checkpoint { changes, reclaim } => self.begin_checkpoint(changes, reclaim),
-                Job::Free(changes) => self.pass_on(CheckpointJob::Free(changes)),
+                Job::Free(changes) => self.send(CheckpointJob::Free(changes)),
             }
         }
         self.journal
@@ -224,7 +224,7 @@ impl JournalWriter {
             self.bytes = 0;
             self.begun += 1;
             let through = self.journal.last();
-            self.pass_on(CheckpointJob::Write {
+            self.send(CheckpointJob::Write {
                 changes,
                 through,
                 reclaim,
@@ -238,7 +238,7 @@ impl JournalWriter {
         engine.guard(|| operation(journal).map_err(|error| engine.directory.io_error(error)))
     }
 
-    fn pass_on(&self, job: CheckpointJob) {
+    fn send(&self, job: CheckpointJob) {
         // Ignore the result: the checkpoint thread, which receives the job, outlives this thread.
         let _ = self.checkpoint_jobs.send(job);
     }
