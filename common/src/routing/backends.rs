@@ -145,7 +145,7 @@ impl Backends {
     }
 
     /// Sends the request in `handler` to a node and passes the result to `handler`. If the node does not respond in
-    /// time, `handler` gets an error shortly after the deadline in [`Attempt::give_up`].
+    /// time, `handler` gets an error shortly after the deadline in `Attempt::give_up`.
     ///
     /// Each stream has a single timer for all its requests. A timer per request would cost more than everything else
     /// here.
