@@ -208,19 +208,15 @@ async fn run<K: Calls>(server: Transport, mut queue: mpsc::Receiver<QueuedCall<K
         let (messages, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let opening = K::open(server.clone(), ReceiverStream::new(outbound));
         let limit = OPEN_TIMEOUT.max(server.connect_timeout());
-        let failure = match tokio::time::timeout(limit, opening).await {
-            Ok(Ok(answers)) => {
+        let failure = match rpc::accepted(limit, opening).await {
+            Ok(answers) => {
                 let mut stream = CallConnection::default();
                 stream.take(first, Instant::now());
-                let failure = stream.exchange(&messages, answers.into_inner(), &mut queue).await;
+                let failure = stream.exchange(&messages, answers, &mut queue).await;
                 stream.lost(&failure);
                 continue;
             }
-            Ok(Err(status)) => rpc::not_opened(&status),
-            Err(_) => AttemptError::NotSent(format!(
-                "the server did not accept the stream within {} s",
-                limit.as_secs()
-            )),
+            Err(failure) => failure,
         };
         for waiting in std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok())) {
             waiting.reply.send(Err(failure.clone()));

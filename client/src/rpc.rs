@@ -89,8 +89,13 @@ pub(crate) fn transactions(channel: Transport) -> TransactionsClient<Transport> 
     TransactionsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
+/// Whether a get, put or delete must be a unary call instead of using the shared stream.
+fn needs_own_call(request: &impl Message, link: &Link, trace: Option<TraceContext>) -> bool {
+    trace.is_some() || request.encoded_len() > STREAMED_BYTES || !link.takes_key_call()
+}
+
 macro_rules! unary {
-    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(; streamed: $op:ident -> $result:ident)? $(, $item:item)?) => {
+    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(; streamed: $stream:ident($call:path) -> ($result:path) $(unless $own_call:ident)?)? $(, $item:item)?) => {
         impl Unary for v1::$request {
             type Answer = v1::$answer;
             const WRITE: bool = $write;
@@ -107,11 +112,11 @@ macro_rules! unary {
                     left: Duration,
                     trace: Option<TraceContext>,
                 ) -> Result<Self::Answer, AttemptError> {
-                    if trace.is_some() || self.encoded_len() > STREAMED_BYTES || !link.takes_key_call() {
+                    $(if $own_call(&self, link, trace) {
                         return attempt(link.transport.clone(), self, left, trace).await;
-                    }
-                    match link.keys.ask(&link.transport, Op::$op(self), left, None).await? {
-                        KeyAnswer::$result(answer) => Ok(answer),
+                    })?
+                    match link.$stream.ask(&link.transport, $call(self), left, trace).await? {
+                        $result(answer) => Ok(answer),
                         _ => Err(unexpected_response()),
                     }
                 }
@@ -123,7 +128,8 @@ macro_rules! unary {
 }
 
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, write: false);
-unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get"; streamed: Get -> Get,
+unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get";
+    streamed: keys(Op::Get) -> (KeyAnswer::Get) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         let options = self.options.as_ref();
         let level = options.and_then(|options| options.consistency);
@@ -135,7 +141,8 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
         })
     }
 );
-unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put"; streamed: Put -> Write,
+unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put";
+    streamed: keys(Op::Put) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey {
             keyspace: &self.keyspace,
@@ -145,7 +152,8 @@ unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Pu
         })
     }
 );
-unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete"; streamed: Delete -> Write,
+unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete";
+    streamed: keys(Op::Delete) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey {
             keyspace: &self.keyspace,
@@ -158,31 +166,11 @@ unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, write: false; span: "fulcrum.v1.Kv/BatchGet");
 unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite");
 unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, write: false; span: "fulcrum.v1.Kv/GetOutcome");
-unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, write: false; span: "fulcrum.v1.Transactions/Read",
-    async fn ask(
-        self,
-        link: &Link,
-        left: Duration,
-        trace: Option<TraceContext>,
-    ) -> Result<Self::Answer, AttemptError> {
-        match link.transactions.ask(&link.transport, Call::Read(self), left, trace).await? {
-            Answer::Read(values) => Ok(values),
-            _ => Err(unexpected_response()),
-        }
-    }
+unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, write: false; span: "fulcrum.v1.Transactions/Read";
+    streamed: transactions(Call::Read) -> (Answer::Read)
 );
-unary!(transactions.commit(CommitRequest) -> CommitResponse, write: true; span: "fulcrum.v1.Transactions/Commit",
-    async fn ask(
-        self,
-        link: &Link,
-        left: Duration,
-        trace: Option<TraceContext>,
-    ) -> Result<Self::Answer, AttemptError> {
-        match link.transactions.ask(&link.transport, Call::Commit(self), left, trace).await? {
-            Answer::Commit(committed) => Ok(committed),
-            _ => Err(unexpected_response()),
-        }
-    }
+unary!(transactions.commit(CommitRequest) -> CommitResponse, write: true; span: "fulcrum.v1.Transactions/Commit";
+    streamed: transactions(Call::Commit) -> (Answer::Commit)
 );
 unary!(transactions.get_outcome(TransactionOutcomeRequest) -> TransactionOutcomeResponse, write: false);
 unary!(transactions.list_in_doubt(ListInDoubtRequest) -> ListInDoubtResponse, write: false);
@@ -222,6 +210,20 @@ pub(crate) fn failure(status: &Status) -> AttemptError {
     match status::error_from_status(status) {
         RequestError::Unknown { reason } => AttemptError::Lost(reason),
         error => AttemptError::Rejected(error),
+    }
+}
+
+/// Waits up to `limit` until the server accepts a stream, and returns the stream of its responses.
+pub(crate) async fn accepted<T>(
+    limit: Duration,
+    opening: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, AttemptError> {
+    match tokio::time::timeout(limit, opening).await {
+        Ok(opened) => opened.map(Response::into_inner).map_err(|status| not_opened(&status)),
+        Err(_) => Err(AttemptError::NotSent(format!(
+            "the server did not accept the stream within {} s",
+            limit.as_secs()
+        ))),
     }
 }
 

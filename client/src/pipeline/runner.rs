@@ -196,16 +196,12 @@ impl Runner {
         let (messages, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let mut kv = rpc::kv(channel);
         let opening = kv.pipeline(ReceiverStream::new(outbound));
-        let failure = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
-            Ok(Ok(answers)) => match self.exchange(messages, answers.into_inner()).await {
+        let failure = match rpc::accepted(OPEN_TIMEOUT, opening).await {
+            Ok(answers) => match self.exchange(messages, answers).await {
                 StreamEnd::Done => return StreamEnd::Done,
                 StreamEnd::Broken(failure) => failure,
             },
-            Ok(Err(status)) => rpc::not_opened(&status),
-            Err(_) => AttemptError::NotSent(format!(
-                "the server did not accept the stream within {} s",
-                OPEN_TIMEOUT.as_secs()
-            )),
+            Err(failure) => failure,
         };
         if let Some(chosen) = router {
             self.inner.routers.failed(&chosen);
