@@ -12,7 +12,7 @@ use fulcrum_types::{BootId, DataId, NodeId, Now};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Identifies who is waiting for the response to a request, and which attempt the request belongs to.
+/// Identifies the caller that waits for the response to a request, and the attempt that sent the request.
 #[derive(Clone, Copy, Debug)]
 pub enum Caller {
     /// The caller is a client session or a watch.
