@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const FIRST: Duration = Duration::from_millis(5);
-const LONGEST: Duration = Duration::from_millis(200);
+/// The longest pause between two attempts.
+pub(crate) const LONGEST: Duration = Duration::from_millis(200);
 
 /// Computes pauses between attempts. Each client has one.
 #[derive(Debug)]

@@ -6,6 +6,7 @@
 
 use super::answer::check_count;
 use super::look_up::UnfinishedTransaction;
+use crate::backoff;
 use crate::client::ClientInner;
 use crate::error::Error;
 use crate::retry::{FinalError, Retries};
@@ -105,8 +106,11 @@ impl ClientInner {
         if in_session && groups > 1 {
             return Err(unfinished.unknown(RECEIPTS_MISSING.into()).into());
         }
+        // `send` stops up to one pause before `send_until`. An attempt that begins then would reserve only a quarter of
+        // the remaining time for its own lookup, and could turn this certain abort into an unknown outcome.
+        let is_late = Instant::now() + backoff::LONGEST >= send_until;
         match decided.map_err(CommitError::from) {
-            Err(CommitError::Again(error)) if Instant::now() >= send_until => Err(CommitError::TooLate(error)),
+            Err(CommitError::Again(error)) if is_late => Err(CommitError::TooLate(error)),
             decided => decided,
         }
     }

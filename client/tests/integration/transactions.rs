@@ -440,6 +440,10 @@ async fn an_unanswered_commit_is_settled_by_an_outcome_lookup() {
     let ended = in_time.run(write_anne).await.unwrap_err();
     assert!(ended.nothing_applied(), "{ended}");
     assert!(
+        matches!(ended, Error::GaveUp { attempts: 1, .. }),
+        "another attempt would leave too little time for its own outcome lookup: {ended}"
+    );
+    assert!(
         matches!(
             ended.request_error(),
             Some(RequestError::Aborted {
