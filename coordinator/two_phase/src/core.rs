@@ -27,6 +27,7 @@ pub struct TwoPhase {
     pub(crate) pending_calls: BTreeMap<CallId, PendingCall>,
     pub(crate) timers: Timers,
     pub(crate) next_heartbeat: Mono,
+    next_forget: Mono,
     next_call: u64,
     /// The effects of the current step.
     pub(crate) effects: Vec<Effect>,
@@ -107,6 +108,7 @@ impl TwoPhase {
             pending_calls: BTreeMap::new(),
             timers: Timers::default(),
             next_heartbeat: Mono::default(),
+            next_forget: Mono::default(),
             next_call: 0,
             effects: Vec::new(),
             #[cfg(feature = "planted-bugs")]
@@ -283,7 +285,10 @@ impl TwoPhase {
             self.next_heartbeat = self.now + self.options.heartbeat;
             self.send_heartbeats();
         }
-        self.forget_all();
+        if self.now >= self.next_forget {
+            self.next_forget = self.now + self.options.forget_every;
+            self.forget_all();
+        }
     }
 
     fn deadline_passed(&mut self, request: RequestId) {

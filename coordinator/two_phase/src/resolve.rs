@@ -253,8 +253,8 @@ impl TwoPhase {
         }
     }
 
-    /// Handles the answer to a `Forget`. The coordinator retries a failed call at each tick, until the retry deadline.
-    /// After that, the home group contacts the participants itself.
+    /// Handles the answer to a `Forget`. The coordinator adds the transactions of a failed call to the next batch,
+    /// until the retry deadline. After that, the home group contacts the participants itself.
     pub(crate) fn forgotten(&mut self, home: Participant, batch: Vec<(TransactionId, Mono)>, result: &StepResult) {
         let now = self.now;
         let Some(queue) = self.resolve_queues.get_mut(&home) else {

@@ -19,8 +19,11 @@ pub struct Options {
     /// the home group finishes the transaction.
     pub linger: Duration,
     /// Batch size for `Forget`. The coordinator sends `Forget` to a home group immediately once this many resolved
-    /// transactions are queued for it. A smaller batch waits for the next tick.
+    /// transactions are queued for it. A smaller batch waits for `forget_every`.
     pub forget_batch: usize,
+    /// Interval at which the coordinator sends smaller batches of `Forget`, and repeats failed ones. Each batch costs
+    /// the home group an fsync. The interval must be well below the 2 s after which a home group resends its commits.
+    pub forget_every: Duration,
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub open_max: usize,
 }
@@ -34,6 +37,7 @@ impl Default for Options {
             pause: Duration::from_millis(50),
             linger: Duration::from_secs(10),
             forget_batch: 64,
+            forget_every: Duration::from_millis(250),
             open_max: 10_000,
         }
     }

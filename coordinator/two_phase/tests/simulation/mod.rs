@@ -91,6 +91,9 @@ impl Simulation {
         world.silent = true;
         world.options.linger = Duration::from_secs(3);
         world.options.forget_batch = 1 + rng.index(8);
+        if world.options.forget_batch > 4 {
+            world.options.forget_every = fulcrum_two_phase::Options::default().forget_every;
+        }
         if rng.chance(30) {
             for group in world.groups.values_mut() {
                 group.ahead_ms = rng.below(max_age / 2);

@@ -76,7 +76,11 @@ impl World {
             cores: BTreeMap::new(),
             groups: (1..=groups).map(|g| (g, Group::new(g, max_age_ms))).collect(),
             flights: Vec::new(),
-            options: Options::default(),
+            // Scripts expect a `Forget` with the next tick.
+            options: Options {
+                forget_every: std::time::Duration::ZERO,
+                ..Options::default()
+            },
             trace: Vec::new(),
             silent: false,
             reported: Vec::new(),
