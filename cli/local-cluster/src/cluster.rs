@@ -86,7 +86,7 @@ impl LocalCluster {
                 insecure_listen: options.insecure_listen,
                 data_dir: data_dir.join(format!("node-{number}")),
                 zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
-                memory: Some(default_memory(options.nodes)),
+                memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
                 times: options.times.clone(),
                 auth: options.auth.clone(),
                 tls: options.tls.clone(),

@@ -3,6 +3,7 @@
 use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::error::StartError;
+use fulcrum_common::memory::ByteSize;
 use fulcrum_common::tls::TlsConfig;
 use fulcrum_shard_node::config::TimesConfig;
 use std::net::SocketAddr;
@@ -35,6 +36,8 @@ pub struct LocalClusterOptions {
     pub metrics: MetricsPorts,
     /// Number of zones. Nodes are assigned to z1, z2 and so on in turn. With 0, the default, nodes have no zone.
     pub zones: u64,
+    /// The setting `memory` of each node. By default, the nodes share a quarter of the machine's memory.
+    pub memory: Option<ByteSize>,
     /// Timeouts of the nodes.
     pub times: TimesConfig,
     /// Authentication and authorization, for all parts.
@@ -54,6 +57,7 @@ impl Default for LocalClusterOptions {
             insecure_listen: false,
             metrics: MetricsPorts::None,
             zones: 0,
+            memory: None,
             times: TimesConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),

@@ -10,10 +10,13 @@ use crate::scenario::{self, FEW_KEYS};
 use crate::unary::UnaryKeyspace;
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Keyspace};
-use fulcrum_local_cluster::LocalCluster;
+use fulcrum_common::memory::ByteSize;
+use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The setting `memory` of the node. Its default depends on the machine, and so would the result.
+const MEMORY: ByteSize = ByteSize(256 * 1024 * 1024);
 /// Number of callers that measure latency.
 const CALLERS: usize = 8;
 /// Time limit for a restarted node to serve requests.
@@ -21,7 +24,12 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(plan: Plan) -> Result<Vec<Row>> {
     let before = resident_mib()?;
-    let mut cluster = scenario::cluster(1).await?;
+    let options = LocalClusterOptions {
+        nodes: 1,
+        memory: Some(MEMORY),
+        ..LocalClusterOptions::default()
+    };
+    let mut cluster = LocalCluster::start(options).await?;
     let client = Client::connect_smart(scenario::config(&cluster)).await?;
     let few = scenario::keyspace(&client, "few", plan.mode, 1, 8).await?;
     let many = scenario::keyspace(&client, "many", plan.mode, 1, 8).await?;
