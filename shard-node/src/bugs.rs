@@ -48,6 +48,8 @@ pub enum Bug {
     VersionOfTheResolve,
     /// Does not advance replicated time in groups without writes.
     TimeStandsStill,
+    /// Resumes a quiescent backup without the promises that the node made for it.
+    ResumeWithoutPromise,
     /// Ignores intents in reads, and so returns a key's old value even if the intent's transaction has committed.
     ReadPastIntents,
     /// Prepares and commits although the group is paused for a backup.

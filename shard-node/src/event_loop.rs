@@ -228,9 +228,11 @@ impl EventLoop {
         }
     }
 
-    fn refresh(&self, now: Now, disk_healthy: bool) {
-        let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
-        self.metrics.replicas(&statuses);
+    fn refresh(&mut self, now: Now, disk_healthy: bool) {
+        if self.node.take_activity() {
+            let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
+            self.metrics.replicas(&statuses);
+        }
         let _ = self.ready.send_replace(self.node.readiness(now, disk_healthy));
         self.metrics.node(disk_healthy, &self.status());
         self.metrics.queues(
@@ -248,9 +250,10 @@ impl EventLoop {
     }
 
     /// Answers a query. The caller may be gone, so send errors are ignored.
-    fn answer(&self, now: Now, inquiry: Inquiry) {
+    fn answer(&mut self, now: Now, inquiry: Inquiry) {
         match inquiry {
             Inquiry::Status(to) => {
+                self.node.update_quiescent(now);
                 let _ = to.send((self.status(), self.node.group_statuses(now).collect()));
             }
             Inquiry::GroupTimes(to) => {

@@ -167,6 +167,10 @@ impl Reads {
         !self.evaluated.is_empty()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.newest.is_none() && self.waiting.others.is_empty() && self.evaluated.is_empty()
+    }
+
     pub(super) fn forget(&mut self, id: RequestId) {
         if let Some(permit) = self.waiting.remove(id).and_then(|read| read.permit) {
             self.due.remove(&(permit.at, id));

@@ -5,9 +5,10 @@ use crate::event::RequestId;
 use crate::kv::state_machine::StateMachine;
 use crate::node::{GroupStatus, TransactionsStatus};
 use fulcrum_common::keyspace::Keyspace;
-use fulcrum_replication::Status;
+use fulcrum_replication::{Idle, Status};
 use fulcrum_types::{LogPosition, Mono, NodeId, Now, ReplicatedTime, Role};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A backup is ready only if it has heard from its primary within this many grace periods. A limit of one period would
 /// make readiness flap under load.
@@ -37,6 +38,23 @@ impl KeyValueService {
     /// The group's replicated time now, if known.
     pub(crate) fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.log.replicated_time(now)
+    }
+
+    /// Describes the replica if its log needs only heartbeats.
+    pub(crate) fn idle(&self, now: Now) -> Option<Idle> {
+        self.log.idle(now)
+    }
+
+    /// Whether the service needs ticks or iterations of the event loop. A primary also needs them if a record expires
+    /// within `expiry_within`.
+    pub(crate) fn has_tasks(&self, now: Mono, expiry_within: Duration) -> bool {
+        let is_near = |due: ReplicatedTime| {
+            let time = self.replicated_time(now).unwrap_or(due);
+            Duration::from_millis(due.0.saturating_sub(time.0)) <= expiry_within
+        };
+        let expires = self.log.is_primary() && self.machine.next_due().is_some_and(is_near);
+        let is_empty = self.writes.is_empty() && self.reads.is_empty() && self.transactions.is_empty();
+        expires || !is_empty || self.watches.len() + self.cuts.len() > 0 || self.log.has_leftovers()
     }
 
     /// Checks that the replica is ready: it serves as primary, or it is an in-sync backup. Otherwise the error gives

@@ -31,6 +31,16 @@ pub(super) struct TransactionTasks {
     pub(super) known: BTreeMap<TransactionId, Verdict>,
 }
 
+impl TransactionTasks {
+    /// Whether no task is running or waiting.
+    pub(super) fn is_empty(&self) -> bool {
+        let reads = &self.pending_reads;
+        let has_requests = !self.lock_queue.is_empty() || !reads.reads.is_empty() || !reads.resolving.is_empty();
+        let open = self.in_doubt.len() + self.unresolved.len() + self.calls.len() + self.decisions.len();
+        !has_requests && open == 0
+    }
+}
+
 impl KeyValueService {
     /// Restarts the transaction tasks after a change of role or epoch.
     pub(super) fn role_changed(&mut self, node: &mut NodeContext, now: Now) {

@@ -59,6 +59,10 @@ impl Writes {
         !self.queue.is_empty()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.unordered.is_empty() && self.ordered.is_empty() && self.complete.is_empty()
+    }
+
     /// Removes a write. Returns whether the write had entered the log, or `None` if the write is unknown.
     pub(super) fn forget(&mut self, id: RequestId) -> Option<bool> {
         if self.unordered.remove(&id).is_some() {

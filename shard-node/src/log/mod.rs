@@ -166,6 +166,11 @@ impl ReplicatedLog {
 
     /// Queues an input for the core. [`ReplicatedLog::next_event`] steps the core.
     pub(crate) fn input(&mut self, input: Input) {
+        if let Input::Resume { contacts } = &input
+            && let Some(contact) = contacts.iter().find(|c| Some(c.from) == self.last_status.primary)
+        {
+            self.failover.heard_primary(contact.received);
+        }
         self.inputs.push_back(input);
     }
 

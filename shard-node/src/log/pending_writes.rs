@@ -20,6 +20,10 @@ impl PendingWrites {
         self.batches.push_back((write, batch));
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
     pub(super) fn is_pending(&self, write: WriteId) -> bool {
         write > self.persisted
     }

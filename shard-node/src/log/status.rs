@@ -2,7 +2,7 @@
 
 use super::{NodeIo, ReplicatedLog};
 use crate::event::Observation;
-use fulcrum_replication::Status;
+use fulcrum_replication::{Idle, Status};
 use fulcrum_types::{Epoch, Mode, ModeChange, Mono, NodeId, Now, ReplicatedTime, Role};
 
 /// The part of the core's status that requests need, as of the last [`ReplicatedLog::refresh`]. Computing the full
@@ -72,6 +72,17 @@ impl ReplicatedLog {
     /// The group's replicated time now. None until this replica has led the group or heard from its primary.
     pub(crate) fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.core.replicated_time(now)
+    }
+
+    /// Describes the core if it needs only heartbeats, and no input or disk write is pending.
+    pub(crate) fn idle(&self, now: Now) -> Option<Idle> {
+        let is_done = self.inputs.is_empty() && self.pending.is_empty();
+        self.core.idle(now).filter(|_| is_done)
+    }
+
+    /// Whether [`ReplicatedLog::sweep`] may have records to delete.
+    pub(crate) fn has_leftovers(&self) -> bool {
+        self.store.has_leftovers()
     }
 
     /// Whether this replica leads the epoch now, with a valid lease.

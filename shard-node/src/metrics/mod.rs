@@ -81,6 +81,7 @@ pub(crate) struct NodeMetrics {
     data_bytes: IntGaugeVec,
     disk_free: IntGaugeVec,
     disk_size: IntGaugeVec,
+    quiescent: IntGauge,
     watching: IntGauge,
     backup_snapshots: IntGauge,
     map_version: IntGauge,
@@ -351,6 +352,13 @@ impl NodeMetrics {
                     &[],
                 )?
                 .with_label_values::<&str>(&[]),
+            quiescent: make
+                .gauge(
+                    "quiescent_replicas",
+                    "Replicas of idle groups. They share one heartbeat per peer.",
+                    &[],
+                )?
+                .with_label_values(&[] as &[&str]),
             watching: make
                 .gauge("watch_steps_waiting", "Polls of watches that wait for a change.", &[])?
                 .with_label_values(&[] as &[&str]),

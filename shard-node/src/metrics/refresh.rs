@@ -129,6 +129,7 @@ impl NodeMetrics {
 
     /// Updates the gauges of the node itself.
     pub(crate) fn node(&self, disk_healthy: bool, status: &NodeStatus) {
+        self.quiescent.set(gauge(status.quiescent as u64));
         self.watching.set(gauge(status.watching as u64));
         self.backup_snapshots.set(gauge(status.pinned as u64));
         self.disk_healthy.set(i64::from(disk_healthy));

@@ -22,6 +22,7 @@ impl Node {
         if self.context.map.is_some() && map.version() <= self.context.map_version() {
             return;
         }
+        self.resume_all(now);
         self.context.map = Some(map.clone());
         let here = self.replicas.keys().chain(self.stopped.keys()).copied();
         for group in here.collect::<Vec<GroupId>>() {
@@ -77,7 +78,7 @@ impl Node {
         self.context.observe(Observation::ReplicaAdded { group: id });
         match self.start(now, opened) {
             Err(ReplicaFault::Damaged(reason)) => self.rebuild(now, id, keyspace, reason),
-            started => self.host(id, started),
+            started => self.host(now, id, started),
         }
     }
 
@@ -91,7 +92,7 @@ impl Node {
         };
         let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
         let started = self.start(now, opened);
-        self.host(id, started);
+        self.host(now, id, started);
     }
 
     fn start(
@@ -105,10 +106,11 @@ impl Node {
     }
 
     /// Hosts a replica that has started. A replica that could not start stays stopped until an operator acts.
-    fn host(&mut self, id: GroupId, started: Result<KeyValueService, ReplicaFault>) {
+    fn host(&mut self, now: Now, id: GroupId, started: Result<KeyValueService, ReplicaFault>) {
         match started {
             Ok(service) => {
                 self.replicas.insert(id, HostedReplica::Ordered(service));
+                self.quiescence.active.insert(id, now.mono);
             }
             Err(ReplicaFault::Node(reason)) => self.die(reason),
             Err(ReplicaFault::Damaged(reason) | ReplicaFault::Stopped(reason)) => {
@@ -120,6 +122,7 @@ impl Node {
     /// Stops a replica and fails its requests. Returns the replica's keyspace.
     pub(super) fn give_up(&mut self, id: GroupId, reason: &str) -> Option<Arc<Keyspace>> {
         let mut replica = self.replicas.remove(&id)?;
+        self.quiescence.remove(id);
         replica.give_up(
             &mut self.context,
             &RequestError::Stopped {

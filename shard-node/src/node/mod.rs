@@ -5,7 +5,8 @@
 //! requires.
 //!
 //! **Protocol.** The caller is an event loop. In each iteration it
-//! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica; ticks go to all.
+//! 1. passes all waiting events to [`Node::handle`], one at a time. Each goes to one replica. Ticks go to all
+//!    replicas, except those of idle groups (`quiescence`).
 //! 2. calls [`Node::end_iteration`] with a fresh clock reading. The replicas send the responses that are ready and
 //!    propose the writes that arrived. The node then closes the storage batch. All replicas share that batch, and thus
 //!    one fsync.
@@ -25,6 +26,7 @@ mod disk_version;
 mod hosted;
 mod hosting;
 mod leaving;
+mod quiescence;
 mod readiness;
 mod requests;
 mod restart;
@@ -44,10 +46,11 @@ use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;
 use crate::storage::{BatchDone, BatchId, Durability, Space, StorageError, Store};
 use disk_version::DiskVersion;
-use fulcrum_replication::ordered::OrderedReplica;
+use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, Restored};
 use fulcrum_types::{BootId, Fsync, GroupId, GroupRequest, LogPosition, Mono, NodeId, Now, RequestError};
 use hosted::HostedReplica;
+use quiescence::Quiescence;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Creates the protocol core of a replica.
@@ -66,6 +69,7 @@ pub struct Boot {
 pub struct Node {
     context: NodeContext,
     replicas: BTreeMap<GroupId, HostedReplica>,
+    quiescence: Quiescence,
     /// Replicas that must not continue, with the reason.
     stopped: BTreeMap<GroupId, String>,
     /// Groups found on disk at startup that no cluster map has placed on this node since.
@@ -117,6 +121,7 @@ impl Node {
         Ok(Self {
             context,
             replicas: BTreeMap::new(),
+            quiescence: Quiescence::default(),
             stopped: BTreeMap::new(),
             found,
             certified,
@@ -225,6 +230,7 @@ impl Node {
 
     fn tick(&mut self, now: Now, disk_healthy: bool) {
         self.expire(now);
+        self.tick_quiescence(now, disk_healthy);
         self.ticks = self.ticks.wrapping_add(1);
         let tick = Tick {
             disk_healthy,
@@ -245,7 +251,14 @@ impl Node {
     }
 
     fn receive(&mut self, now: Now, from: NodeId, group: GroupId, message: Message) {
-        self.with(now, group, |replica, node| replica.receive(node, now, from, message));
+        if let Body::NodeHeartbeat(heartbeat) = message.body {
+            return self.on_node_heartbeat(now, from, message.header, heartbeat);
+        }
+        if self.quiescence.is_redundant(group, &message) {
+            return;
+        }
+        self.resume(now, group);
+        self.call(now, group, |replica, node| replica.receive(node, now, from, message));
     }
 
     fn control(&mut self, now: Now, group: GroupId, input: Input) {
@@ -302,15 +315,17 @@ impl Node {
         self.each(now, |replica, node| replica.batch_done(node, now, done.id));
     }
 
-    /// Calls `work` for all replicas in order, then handles their faults.
+    /// Calls `work` for all active replicas in order, then handles their faults.
     fn each(
         &mut self,
         now: Now,
         mut work: impl FnMut(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
     ) {
         let mut failed = Vec::new();
-        for (id, replica) in &mut self.replicas {
-            if let Err(fault) = work(replica, &mut self.context) {
+        for id in self.quiescence.active.keys() {
+            if let Some(replica) = self.replicas.get_mut(id)
+                && let Err(fault) = work(replica, &mut self.context)
+            {
                 failed.push((*id, fault));
             }
         }
@@ -319,8 +334,19 @@ impl Node {
         }
     }
 
-    /// Calls `work` for one replica and handles its fault.
+    /// Calls `work` for one replica, which then stays active for some time.
     fn with(
+        &mut self,
+        now: Now,
+        id: GroupId,
+        work: impl FnOnce(&mut HostedReplica, &mut NodeContext) -> Result<(), ReplicaFault>,
+    ) {
+        self.keep_active(now, id);
+        self.call(now, id, work);
+    }
+
+    /// Calls `work` for one replica and handles its fault. Does not resume a quiescent replica.
+    fn call(
         &mut self,
         now: Now,
         id: GroupId,

@@ -31,10 +31,11 @@ impl Node {
             return Err(format!("the replica of {group} has stopped: {reason}"));
         }
         // Ignore retained replicas. The cluster map places their groups elsewhere, so clients do not use them.
+        // Quiescent replicas are ready, because they are in sync and in contact with their peers.
         let mut placed = self
             .replicas
             .iter()
-            .filter(|(group, _)| !self.retained.contains(*group));
+            .filter(|(group, _)| !self.retained.contains(*group) && !self.quiescence.contains(**group));
         placed.try_for_each(|(_, replica)| replica.readiness(node, now))
     }
 }

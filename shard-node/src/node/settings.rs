@@ -47,6 +47,10 @@ pub struct NodeSettings {
     /// Maximum number of permits that one read requests. A read needs a new permit if the lease expires during its
     /// evaluation.
     pub read_tries: u32,
+    /// An idle primary becomes quiescent after this time without a request. `None` keeps all primaries active.
+    pub quiesce_after: Option<Duration>,
+    /// All quiescent replicas resume at this interval. Their own heartbeats then synchronise replicated time.
+    pub resume_every: Duration,
 }
 
 impl NodeSettings {
@@ -72,6 +76,8 @@ impl NodeSettings {
             failover_pause_max: Duration::from_secs(30),
             slow_replicas: SlowLimits::default(),
             read_tries: 3,
+            quiesce_after: Some(Duration::from_secs(1)),
+            resume_every: Duration::from_secs(60),
         }
     }
 

@@ -25,6 +25,8 @@ pub struct NodeStatus {
     pub map_version: MapVersion,
     /// Number of replicas that the node hosts.
     pub replicas: usize,
+    /// Number of replicas that are quiescent, because their groups are idle.
+    pub quiescent: usize,
     /// Replicas that have stopped, with the reason.
     pub stopped: BTreeMap<GroupId, String>,
     /// Number of requests that wait.
@@ -104,6 +106,7 @@ impl Node {
             boot: self.context.boot,
             map_version: self.context.map_version(),
             replicas: self.replicas.len(),
+            quiescent: self.quiescence.len(),
             stopped: self.stopped.clone(),
             waiting: self.context.requests.len(),
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
@@ -119,7 +122,8 @@ impl Node {
         }
     }
 
-    /// The statuses of all replicas, in order of their groups.
+    /// The statuses of all replicas, in order of their groups. Call [`Node::update_quiescent`] first if leases or
+    /// staleness bounds matter.
     pub fn group_statuses(&self, now: Now) -> impl Iterator<Item = GroupStatus> {
         self.replicas.values().map(move |replica| replica.status(now))
     }
@@ -191,7 +195,7 @@ impl Node {
         self.replicas.values().filter_map(HostedReplica::ordered)
     }
 
-    fn service(&self, group: GroupId) -> Option<&KeyValueService> {
+    pub(super) fn service(&self, group: GroupId) -> Option<&KeyValueService> {
         self.replicas.get(&group)?.ordered()
     }
 }

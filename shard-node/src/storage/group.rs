@@ -393,6 +393,12 @@ impl GroupStore {
         }
     }
 
+    /// Whether records of old generations or cancelled snapshots may still exist.
+    #[must_use]
+    pub fn has_leftovers(&self) -> bool {
+        self.leftovers
+    }
+
     /// Removes up to `most` records of old generations and cancelled snapshots. Returns whether more may be left.
     pub fn sweep(&mut self, store: &mut Store, most: usize) -> Result<bool, StorageError> {
         if !self.leftovers {

@@ -16,10 +16,10 @@ use fulcrum_common::record::log::{
 use fulcrum_common::record::{self, Decoder, get_list, get_option, put_bytes, put_list, put_option, put_varint};
 use fulcrum_common::wire::{Malformed, internal};
 use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
-use fulcrum_replication::{Header, Message, SnapshotChunk, SnapshotMeta, TransferId};
+use fulcrum_replication::{Header, IdleState, Message, NodeHeartbeat, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{BootId, ConfigVersion, DataId, Entry, Epoch, GroupId, Index, LogPosition, Mono, ReplicatedTime};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 const APPEND: u8 = 1;
 const ACKNOWLEDGE: u8 = 2;
@@ -35,6 +35,7 @@ const REQUEST_VOTE: u8 = 11;
 const VOTE: u8 = 12;
 const FETCH: u8 = 13;
 const FETCHED: u8 = 14;
+const NODE_HEARTBEAT: u8 = 15;
 
 /// Converts a message to its wire format.
 #[must_use]
@@ -185,6 +186,10 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             put_position(to, *last);
             put_varint(to, given_up_at.0);
         }
+        Body::NodeHeartbeat(heartbeat) => {
+            to.put_u8(NODE_HEARTBEAT);
+            put_node_heartbeat(to, heartbeat);
+        }
     }
 }
 
@@ -259,6 +264,7 @@ fn body_from_bytes(bytes: Bytes) -> Result<Body, Malformed> {
             last: from.position("take_over.last")?,
             given_up_at: Mono(from.varint("take_over.given_up_at")?),
         },
+        NODE_HEARTBEAT => Body::NodeHeartbeat(from.read("node_heartbeat", get_node_heartbeat)?),
         other => return Err(Malformed(format!("peer message has the unknown tag {other}"))),
     };
     from.end()?;
@@ -275,6 +281,38 @@ fn put_heartbeat(to: &mut BytesMut, heartbeat: &HeartbeatClocks) {
     put_varint(to, heartbeat.acknowledged.0);
     put_varint(to, heartbeat.acknowledged_data.0);
     put_varint(to, heartbeat.forced.0);
+}
+
+fn put_node_heartbeat(to: &mut BytesMut, heartbeat: &NodeHeartbeat) {
+    to.put_u8(u8::from(heartbeat.is_acknowledgement));
+    put_varint(to, heartbeat.clock.0);
+    put_option(to, heartbeat.returned, |to, (boot, clock)| {
+        put_varint(to, boot.0);
+        put_varint(to, clock.0);
+    });
+    put_list(to, &heartbeat.groups, |to, (group, state)| {
+        for number in [group.0, state.epoch.0, state.version.0, state.index.0] {
+            put_varint(to, number);
+        }
+    });
+}
+
+fn get_node_heartbeat(from: &mut Decoder) -> Result<NodeHeartbeat, record::Malformed> {
+    let get_group = |from: &mut Decoder| {
+        let group = GroupId(from.varint()?);
+        let state = IdleState {
+            epoch: Epoch(from.varint()?),
+            version: ConfigVersion(from.varint()?),
+            index: Index(from.varint()?),
+        };
+        Ok((group, state))
+    };
+    Ok(NodeHeartbeat {
+        is_acknowledgement: from.flag()?,
+        clock: Mono(from.varint()?),
+        returned: get_option(from, |from| Ok((BootId(from.varint()?), Mono(from.varint()?))))?,
+        groups: get_list(from, get_group)?,
+    })
 }
 
 fn put_extent(to: &mut BytesMut, extent: &LogExtent) {

@@ -131,7 +131,14 @@ impl Host {
     ///
     /// # Errors
     /// The node cannot start.
-    pub fn boot(&mut self, at: Time, boot: BootId, cores: Cores, planted: PlantedBug) -> Result<(), StorageError> {
+    pub fn boot(
+        &mut self,
+        at: Time,
+        boot: BootId,
+        settings: NodeSettings,
+        cores: Cores,
+        planted: PlantedBug,
+    ) -> Result<(), StorageError> {
         // A machine corrects its wall clock at startup.
         self.clock.set_wall_offset(0);
         let (backend, clean) = self.disk.open(Arc::new(|_| {}));
@@ -139,7 +146,7 @@ impl Host {
         let entropy = move || chance.next();
         let start = Boot { id: boot, clean };
         let store = Store::new(Box::new(backend));
-        let mut node = Node::with_cores(NodeSettings::new(self.id), store, start, entropy, self.now(at), cores)?;
+        let mut node = Node::with_cores(settings, store, start, entropy, self.now(at), cores)?;
         planted.plant_in_node(&mut node);
         self.boot = boot;
         self.node = Some(node);

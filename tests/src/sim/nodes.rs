@@ -9,7 +9,7 @@ use super::transactions::group_calls::Owner;
 use super::transactions::moments::CrashStep;
 use super::world::{SimulationEvent, World};
 use crate::invariants::durable;
-use fulcrum_replication::ordered::OrderedReplica;
+use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Message, Options};
 use fulcrum_shard_node::event::{Event, Observation, Output, RequestId};
 use fulcrum_shard_node::node::Cores;
@@ -55,7 +55,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&node) else {
             return Ok(());
         };
-        host.boot(self.now, boot, cores, planted)?;
+        host.boot(self.now, boot, self.plan.settings(node), cores, planted)?;
         let recorded = host.disk_version;
         self.deliver(node, Event::DiskVersion { recorded });
         self.deliver(node, Event::Map(self.plan.map.clone()));
@@ -210,6 +210,9 @@ impl World {
     fn output(&mut self, node: NodeId, output: Output) {
         match output {
             Output::Send { to, group, message } => {
+                if matches!(&message.body, Body::NodeHeartbeat(h) if h.is_acknowledgement && !h.groups.is_empty()) {
+                    self.record.reached("node heartbeat acknowledged");
+                }
                 self.watch_vote(node, to, group, &message);
                 let [a, b, c, d, e, f] = words_of(&message);
                 self.record

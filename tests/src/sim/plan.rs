@@ -14,6 +14,7 @@ use fulcrum_common::keyspace::{KeyspaceOptions, RATE_DRIFT_PPM, Timing};
 use fulcrum_common::limits::MAX_TRANSACTION_AGE;
 use fulcrum_common::map::{ClusterId, ClusterMap, NodeInfo};
 use fulcrum_replication::Options;
+use fulcrum_shard_node::node::NodeSettings;
 use fulcrum_shard_node::state_machine::Limits;
 use fulcrum_types::{Fsync, GroupId, KeyspaceId, MapVersion, Mode, NodeId};
 use std::fmt;
@@ -182,6 +183,9 @@ pub struct Plan {
     pub coalesces_writes: bool,
     /// Number of watches per group. Only tests enable watches, so that existing seeds produce the same runs.
     pub watchers: u64,
+    /// Whether the clients pause together at regular intervals, and idle groups become quiescent. Only tests enable
+    /// this option, so that existing seeds produce the same runs.
+    pub quiescence: bool,
     /// Faults that can occur.
     pub faults: Vec<Fault>,
     /// Whether a quarter of the faults are drains.
@@ -256,6 +260,7 @@ impl Plan {
             // still reproduce their bugs.
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
+            quiescence: false,
             faults: faults(&mut rng, profile),
             // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
             // still reproduce their bugs.
@@ -293,6 +298,26 @@ impl Plan {
             retention: keyspace.idempotency_retention,
             tombstones: keyspace.tombstone_retention,
             ..Limits::default()
+        }
+    }
+
+    /// Returns the settings of a node.
+    #[must_use]
+    pub fn settings(&self, node: NodeId) -> NodeSettings {
+        NodeSettings {
+            quiesce_after: self.quiescence.then_some(self.options.heartbeat),
+            resume_every: Duration::from_secs(3),
+            ..NodeSettings::new(node)
+        }
+    }
+
+    /// Returns when a client that is ready at `ready` sends its next request. With `quiescence`, all clients pause for
+    /// the first 1.2 s of every 2 s.
+    #[must_use]
+    pub fn after_common_pause(&self, ready: Time) -> Time {
+        match self.quiescence {
+            true => ready.max(ready - ready % (2 * SEC) + 1_200 * MS),
+            false => ready,
         }
     }
 

@@ -189,7 +189,8 @@ impl World {
             LaneAction::Retry(at) => self.queue.at(at, SimulationEvent::Again(number)),
             LaneAction::Done(_) => {
                 let rest = self.lanes[number].think(&self.plan.load);
-                self.queue.at(self.now + rest, SimulationEvent::Next(number));
+                let next = self.plan.after_common_pause(self.now + rest);
+                self.queue.at(next, SimulationEvent::Next(number));
             }
         }
     }

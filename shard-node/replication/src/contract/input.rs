@@ -115,7 +115,8 @@ pub struct SnapshotChunk {
 /// An event that the runner passes to a core.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time has passed. The runner must send this at least four times per heartbeat interval.
+    /// Time has passed. The runner must send this at least four times per heartbeat interval, unless the core is
+    /// [idle](super::Replica::idle).
     Tick {
         /// Whether the disk completed a sync recently and none is overdue. A replica with an unhealthy disk sends no
         /// heartbeats and renews no lease, so that another replica can take over.
@@ -127,6 +128,12 @@ pub enum Input {
         from: NodeId,
         /// The message.
         message: Message,
+    },
+    /// The runner has exchanged heartbeats for an [idle](super::Replica::idle) core. This must be the first input since
+    /// the core reported that it is idle. It produces no effects. The runner may send it more than once.
+    Resume {
+        /// The newest message of each peer.
+        contacts: Vec<super::Contact>,
     },
     /// Client commands that the event loop collected in one iteration. They share one disk write and one message per
     /// peer. The core answers each with [`super::Effect::Proposed`] or [`super::Effect::ProposalRejected`] in the same

@@ -4,6 +4,7 @@ mod effect;
 mod input;
 mod message;
 mod options;
+mod quiescence;
 mod status;
 
 pub use effect::{Answered, Divergence, Effect, LogChange, ProposalError, ReadError, ReadPermit, SnapshotMeta};
@@ -12,6 +13,7 @@ pub use input::{
 };
 pub use message::{Header, Message};
 pub use options::{Options, SlowLimits};
+pub use quiescence::{Contact, Idle, IdleState, NodeHeartbeat};
 pub use status::{HardState, PeerStatus, ProbedReplica, Status};
 
 use fulcrum_types::{Mono, Now, ReplicatedTime};
@@ -26,6 +28,10 @@ pub trait Replica {
 
     /// The group's current replicated time. None until this replica has led the group or received a heartbeat.
     fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime>;
+
+    /// Describes the replica if it has nothing to do except exchange heartbeats. The runner may then stop sending
+    /// ticks, and exchange [`NodeHeartbeat`]s for the replica.
+    fn idle(&self, now: Now) -> Option<Idle>;
 
     /// Checks every invariant that one replica can check alone.
     ///

@@ -103,9 +103,14 @@ impl Backup {
             self.release_promises(now, heartbeat.primary_clock);
             return;
         }
-        self.promise_until = self.promise_until.max(now + options.grace);
+        self.promise(now, options, heartbeat.primary_clock);
+    }
+
+    /// Promises not to take over for one `grace` after a heartbeat was `received`. `sent` is on the primary's clock.
+    pub(super) fn promise(&mut self, received: Mono, options: &Options, sent: Mono) {
+        self.promise_until = self.promise_until.max(received + options.grace);
         self.election_timeout_until = self.election_timeout_until.max(self.promise_until);
-        self.heartbeat_ack = self.heartbeat_ack.max(clock);
+        self.heartbeat_ack = self.heartbeat_ack.max(Some(sent));
         self.campaign.reset();
     }
 

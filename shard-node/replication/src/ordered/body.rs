@@ -1,6 +1,6 @@
 //! Messages between the replicas of a group.
 
-use crate::contract::{SnapshotChunk, TransferId};
+use crate::contract::{NodeHeartbeat, SnapshotChunk, TransferId};
 use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, Mono, ReplicatedTime};
 
 /// Clock readings and other heartbeat data. Every [`Body::Append`] carries it, with or without entries. Leases and
@@ -181,4 +181,7 @@ pub enum Body {
         /// for heartbeats sent up to this time, but not for later heartbeats.
         given_up_at: Mono,
     },
+    /// Node to node: the heartbeats of idle groups, or their acknowledgements. The runner handles this message. A core
+    /// ignores it.
+    NodeHeartbeat(NodeHeartbeat),
 }

@@ -10,7 +10,7 @@ use super::log::Log;
 use super::primary::Primary;
 use super::replicated_time::GroupTime;
 use crate::contract::{
-    CasOutcome, Effect, HardState, Header, Input, LogChange, Message, Options, Replica, Restored, Status,
+    CasOutcome, Effect, HardState, Header, Idle, Input, LogChange, Message, Options, Replica, Restored, Status,
 };
 use fulcrum_types::{
     BootId, Epoch, GroupConfiguration, Index, Member, Mode, Mono, NodeId, Now, ReplicatedTime, Role, WriteId,
@@ -263,6 +263,7 @@ impl OrderedReplica {
             Body::Vote { last } => self.on_vote(now, from, header, last, effects),
             Body::Fetch { last, epoch_starts } => self.on_fetch(now, from, last, &epoch_starts, effects),
             Body::Fetched { previous, entries } => self.on_fetched(now, from, header, previous, &entries, effects),
+            Body::NodeHeartbeat(_) => {}
         }
     }
 
@@ -552,6 +553,7 @@ impl Replica for OrderedReplica {
         match input {
             Input::Tick { disk_healthy } => self.on_tick(now, disk_healthy, effects),
             Input::Receive { from, message } => self.receive(now, from, message, effects),
+            Input::Resume { contacts } => self.on_resume(now, contacts),
             Input::Propose { commands } => self.on_propose(now, commands, effects),
             Input::ExpiryTick { due } => self.on_expiry_tick(now, due, effects),
             Input::Read { id, wanted } => self.on_read(now, id, wanted, effects),
@@ -611,6 +613,10 @@ impl Replica for OrderedReplica {
 
     fn replicated_time(&self, now: Mono) -> Option<ReplicatedTime> {
         self.current_time(now)
+    }
+
+    fn idle(&self, now: Now) -> Option<Idle> {
+        self.as_idle(now)
     }
 
     fn check_invariants(&self) -> Result<(), String> {

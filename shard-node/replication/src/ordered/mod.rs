@@ -70,6 +70,7 @@
 //! | `TakeOver` | primary to its successor | the lease is given up; take over now (rule 7) |
 //! | `RequestVote`, `Vote` | candidate to voters, and back | end of the log (`raft`, `paxos`) |
 //! | `Fetch`, `Fetched` | winner of an election to a voter, and back | entries that the winner lacks (`paxos`) |
+//! | `NodeHeartbeat` | between nodes | the heartbeats of all idle groups, or their acknowledgements |
 //!
 //! Messages can be lost, duplicated, reordered and delayed. Each carries the sender's epoch, configuration version,
 //! boot id and data id (rule 4). The receiver ignores the content of a message of an older epoch and answers with the
@@ -80,6 +81,7 @@
 //! - Primary: `primary`, `replicate`, `progress` (state per peer), `quorum`, `pace` (slow disks), `hand_over`.
 //! - Other replicas: `backup`, `campaign`, `staleness`.
 //! - Elections and changes of the members: `in_sync` for `sync` and `async`, `voting` for `raft` and `paxos`.
+//! - Idle groups: `quiescence`.
 //! - Changes between the modes: `mode_change`.
 //! - Clocks and reads: `lease`, `reads`, `replicated_time`, `wall`.
 //! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks).
@@ -113,6 +115,7 @@ mod mode_change;
 mod pace;
 mod primary;
 mod progress;
+mod quiescence;
 mod quorum;
 mod reads;
 mod replicate;

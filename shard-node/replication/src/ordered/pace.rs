@@ -86,6 +86,11 @@ impl Pace {
         self.is_slow_for(now, limits.remove_after)
     }
 
+    /// Whether the replica delayed commits at the last tick. Only a later tick can clear this state.
+    pub(super) fn is_delaying(&self) -> bool {
+        self.slow_since.is_some()
+    }
+
     fn is_slow_for(&self, now: Mono, time: Duration) -> bool {
         self.slow_since.is_some_and(|since| now.since(since) >= time)
     }

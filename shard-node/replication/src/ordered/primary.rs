@@ -53,7 +53,7 @@ pub(super) struct Primary {
     pub(super) next_heartbeat: Mono,
     /// Last time that the lease was valid. A new primary initializes this to a future time, because it may have to
     /// remove silent members before it can get its first lease.
-    leased: Mono,
+    pub(super) leased: Mono,
     /// When the primary last released the backups from their promises not to take over, on its own clock. Only
     /// heartbeats sent after this time count towards a lease.
     pub(super) released: Option<Mono>,

@@ -48,6 +48,11 @@ impl GroupTime {
         self.line = Some((Duration::from_millis(time.0), now));
     }
 
+    /// Advances the time to `now` without a correction.
+    pub(super) fn advance(&mut self, now: Mono) {
+        self.run(now, None, false);
+    }
+
     /// Advances the time to `now` and corrects it towards the agreed time. If `at_once` is set, the time may jump
     /// forward.
     fn run(&mut self, now: Mono, agreed: Option<Duration>, at_once: bool) {

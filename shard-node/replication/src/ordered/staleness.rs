@@ -27,7 +27,7 @@ pub(super) struct Staleness {
 }
 
 impl Staleness {
-    fn prove(&mut self, t0: Mono, commit: Index, applied: Index) {
+    pub(super) fn prove(&mut self, t0: Mono, commit: Index, applied: Index) {
         if commit <= applied {
             self.applied = self.applied.max(Some(t0));
             return;

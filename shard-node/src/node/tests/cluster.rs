@@ -4,6 +4,7 @@
 mod cuts;
 mod expiry;
 mod failovers;
+mod quiescence;
 mod readiness;
 mod transactions;
 mod voting;
@@ -33,6 +34,12 @@ struct World {
     requests: u64,
     /// Calls to other groups that are in flight.
     asked: Vec<(NodeId, CallId, Participant, Operation)>,
+    /// All messages to and from this node are lost.
+    isolated: Option<NodeId>,
+    /// A node whose disk completes no write.
+    stalled: Option<NodeId>,
+    /// Number of messages between the group's replicas. Node heartbeats do not count.
+    group_messages: usize,
 }
 
 /// A request to the group, with a deadline of 5 s.
@@ -66,6 +73,9 @@ impl World {
             observed: Vec::new(),
             requests: 0,
             asked: Vec::new(),
+            isolated: None,
+            stalled: None,
+            group_messages: 0,
         };
         nodes.for_each(|node| world.start(node));
         world
@@ -111,7 +121,9 @@ impl World {
                 self.iterate(to, event);
             }
             for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-                while let Some(done) = self.disks[&id].complete() {
+                while self.stalled != Some(id)
+                    && let Some(done) = self.disks[&id].complete()
+                {
                     self.iterate(id, Event::BatchDone(done));
                 }
             }
@@ -134,7 +146,11 @@ impl World {
 
     fn output(&mut self, from: NodeId, output: Output) {
         match output {
-            Output::Send { to, group, message } => self.inbox.push_back((to, Event::Peer { from, group, message })),
+            Output::Send { to, .. } if self.isolated.is_some_and(|node| node == from || node == to) => {}
+            Output::Send { to, group, message } => {
+                self.group_messages += usize::from(group == GROUP);
+                self.inbox.push_back((to, Event::Peer { from, group, message }));
+            }
             Output::Reply { id, result } => {
                 let before = self.replies.insert(id.0, result);
                 assert!(before.is_none(), "request {} was answered twice", id.0);

@@ -44,6 +44,10 @@ impl Replica for Scripted {
         None
     }
 
+    fn idle(&self, _now: Now) -> Option<fulcrum_replication::Idle> {
+        None
+    }
+
     fn check_invariants(&self) -> Result<(), String> {
         Ok(())
     }

@@ -157,6 +157,19 @@ fn bodies() -> Vec<Body> {
             last: at(1, 2),
             given_up_at: Mono(3),
         },
+        Body::NodeHeartbeat(NodeHeartbeat {
+            is_acknowledgement: true,
+            clock: Mono(7),
+            returned: Some((BootId(8), Mono(9))),
+            groups: vec![(
+                GroupId(300),
+                IdleState {
+                    epoch: Epoch(2),
+                    version: ConfigVersion(3),
+                    index: Index(4),
+                },
+            )],
+        }),
     ]
 }
 

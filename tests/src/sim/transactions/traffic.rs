@@ -185,7 +185,8 @@ impl World {
             ClientAction::Again(at) => self.plan_step(at, TransactionSimEvent::Again(number)),
             ClientAction::Done => {
                 let rest: Time = self.client(number).think();
-                self.plan_step(self.now + rest, TransactionSimEvent::Begin(number));
+                let next = self.plan.after_common_pause(self.now + rest);
+                self.plan_step(next, TransactionSimEvent::Begin(number));
             }
             ClientAction::Broken(reason) => self.fail("transactions (value)", reason),
         }

@@ -1,0 +1,78 @@
+//! Quiescence: the runner stops stepping an idle core, and exchanges heartbeats on its behalf.
+//!
+//! [`Replica::idle`](super::Replica::idle) tells the runner that a core needs only heartbeats. One [`NodeHeartbeat`]
+//! then replaces the heartbeats of all idle groups between two nodes. Before any other input, the runner must pass the
+//! newest of these messages to the core as [`Input::Resume`](super::Input::Resume). Otherwise a backup would break the
+//! promises that the runner made for it.
+
+use fulcrum_types::{BootId, ConfigVersion, Epoch, GroupId, Index, Mono, NodeId};
+use std::time::Duration;
+
+/// The state on which all replicas of an idle group agree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleState {
+    /// The current epoch.
+    pub epoch: Epoch,
+    /// Version of the current configuration.
+    pub version: ConfigVersion,
+    /// The last log index. All entries are durable, committed and applied.
+    pub index: Index,
+}
+
+/// Describes a core that has nothing to do except exchange heartbeats.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Idle {
+    /// The state of the replica.
+    pub state: IdleState,
+    /// The node of the group's primary.
+    pub primary: NodeId,
+    /// The nodes that exchange heartbeats with this replica: the primary, or all of its backups.
+    pub peers: Vec<NodeId>,
+    /// The group's heartbeat interval.
+    pub heartbeat: Duration,
+    /// When this node last heard from its most silent peer. On a primary, this is the send time of the heartbeat that
+    /// the peer acknowledged.
+    pub heard: Mono,
+    /// Whether the core still needs ticks, because a compare-and-swap has no known outcome. A backup accepts node
+    /// heartbeats even then.
+    pub needs_ticks: bool,
+}
+
+impl Idle {
+    /// The runner must resume a core that has had no contact with a peer for this many heartbeat intervals.
+    pub const SILENT_HEARTBEATS: u32 = 3;
+}
+
+/// A heartbeat for the idle groups that a node leads, or its acknowledgement.
+///
+/// For each listed group, a heartbeat states that the primary has a lease and has committed nothing beyond the listed
+/// index. An acknowledgement promises that the backup does not take over for one `grace`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeHeartbeat {
+    /// Whether this message acknowledges a heartbeat.
+    pub is_acknowledgement: bool,
+    /// The sender's monotonic clock.
+    pub clock: Mono,
+    /// Echoes the recipient's boot id and a reading of its clock. An acknowledgement returns the clock of the
+    /// heartbeat. A heartbeat returns the clock of the last acknowledgement, which proves a staleness bound.
+    pub returned: Option<(BootId, Mono)>,
+    /// The groups that this message applies to.
+    pub groups: Vec<(GroupId, IdleState)>,
+}
+
+/// A [`NodeHeartbeat`] that listed a replica's group with the replica's own [`IdleState`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The sender.
+    pub from: NodeId,
+    /// The sender's incarnation.
+    pub boot: BootId,
+    /// The sender's monotonic clock.
+    pub clock: Mono,
+    /// The sender's wall clock, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// When the message arrived, on this node's clock.
+    pub received: Mono,
+    /// This node's clock reading that the message echoed. `None` if it is from an earlier incarnation.
+    pub returned: Option<Mono>,
+}

@@ -1,0 +1,182 @@
+//! Tests idle groups, whose replicas share the heartbeats of their nodes.
+
+use super::*;
+
+const MODES: [Mode; 4] = [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos];
+
+impl World {
+    /// Creates a group with one key, and waits until it is quiescent. Returns the primary, too.
+    fn quiescent(mode: Mode) -> (Self, NodeId) {
+        let mut world = World::new(options(mode, Fsync::Always));
+        let primary = world.primary();
+        world.until_in_sync(3);
+        world.ask(primary, write(vec![put("k", "1")])).unwrap();
+        world.pass(10_000);
+        assert_eq!(world.quiescent_replicas(), 3, "{mode}");
+        world.observed.clear();
+        (world, primary)
+    }
+
+    fn quiescent_replicas(&self) -> usize {
+        self.nodes.values().map(|node| node.status().quiescent).sum()
+    }
+
+    fn current_status(&mut self, node: NodeId) -> fulcrum_replication::Status {
+        let node = self.nodes.get_mut(&node).unwrap();
+        node.update_quiescent(at(self.ms));
+        node.group_status(GROUP, at(self.ms)).unwrap()
+    }
+}
+
+fn backup_of(primary: NodeId) -> NodeId {
+    NodeId(primary.0 % 3 + 1)
+}
+
+#[test]
+fn an_idle_group_sends_no_messages_of_its_own() {
+    for mode in MODES {
+        let (mut world, _) = World::quiescent(mode);
+        world.group_messages = 0;
+        world.pass(30_000);
+        assert_eq!(world.group_messages, 0, "{mode}");
+        for node in world.nodes.values() {
+            assert_eq!(node.readiness(at(world.ms), true), Ok(()), "{mode}");
+        }
+    }
+}
+
+#[test]
+fn a_quiescent_primary_serves_at_once_with_all_its_backups() {
+    for mode in MODES {
+        let (mut world, primary) = World::quiescent(mode);
+        let before = world.ms;
+        let (_, receipt) = world.read(primary, "k", Level::Bounded(Duration::from_millis(1)));
+        assert_eq!((receipt.basis, world.ms), (StalenessBasis::Lease, before), "{mode}");
+        world.pass(10_000);
+        let (before, version) = (world.ms, world.configuration.version);
+        world.ask(primary, write(vec![put("k", "2")])).unwrap();
+        assert_eq!(world.ms, before, "{mode}");
+        world.pass(200_000);
+        assert_eq!(world.configuration.version, version, "{mode}: a member was removed");
+    }
+}
+
+#[test]
+fn reads_at_a_backup_get_a_fresh_proof_and_do_not_resume_the_primary() {
+    for mode in MODES {
+        let (mut world, primary) = World::quiescent(mode);
+        world.group_messages = 0;
+        for _ in 0..100 {
+            let bounded = Level::Bounded(Duration::from_millis(210));
+            let (value, receipt) = world.read(backup_of(primary), "k", bounded);
+            assert_eq!((value, receipt.role), (Some(b"1".to_vec()), Role::Backup), "{mode}");
+            world.pass(20);
+        }
+        assert_eq!(world.group_messages, 0, "{mode}");
+    }
+}
+
+#[test]
+fn the_staleness_of_an_isolated_quiescent_backup_grows() {
+    let (mut world, primary) = World::quiescent(Mode::Raft);
+    world.isolated = Some(backup_of(primary));
+    world.ask(primary, write(vec![put("k", "2")])).unwrap();
+    world.pass(280);
+    let staleness = world.current_status(backup_of(primary)).staleness;
+    assert!(staleness >= Some(Duration::from_millis(280)), "{staleness:?}");
+}
+
+#[test]
+fn a_successor_waits_for_the_lease_of_a_quiescent_primary_and_then_takes_over() {
+    for mode in [Mode::Sync, Mode::Raft, Mode::Paxos] {
+        let (mut world, old) = World::quiescent(mode);
+        let lease_end = world.ms + world.current_status(old).lease_left.unwrap().as_millis() as u64;
+        let cut = world.ms;
+        assert!(lease_end >= cut + 900, "{mode}");
+        world.isolated = Some(old);
+        while world.configuration.primary == Some(old) {
+            world.pass(20);
+            assert!(world.ms < cut + 2_000, "{mode}: no failover");
+        }
+        assert!(world.ms > lease_end, "{mode}: two leases overlap");
+        assert_eq!(world.current_status(old).lease_left, None, "{mode}");
+    }
+}
+
+#[test]
+fn a_quiescent_primary_removes_a_dead_backup_and_admits_it_again() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    world.crash(backup_of(primary));
+    world.pass(1_100);
+    assert_eq!((world.in_sync().len(), world.primary()), (2, primary));
+    world.start(backup_of(primary));
+    world.pass(5_000);
+    assert_eq!((world.in_sync().len(), world.quiescent_replicas()), (3, 3));
+}
+
+#[test]
+fn an_unhealthy_disk_ends_the_promises_of_its_node() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    for _ in 0..55 {
+        world.ms += 20;
+        for node in (1..=3).map(NodeId) {
+            let disk_healthy = node != backup_of(primary);
+            world.inbox.push_back((node, Event::Tick { disk_healthy }));
+        }
+        world.settle();
+    }
+    assert!(!world.configuration.is_in_sync(backup_of(primary)));
+}
+
+#[test]
+fn a_value_in_a_quiescent_group_expires_on_time() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    let mutation = Mutation::Put {
+        value: "1".into(),
+        ttl: Some(Duration::from_secs(200)),
+    };
+    let expiring = WriteOp {
+        mutation,
+        ..put("short", "1")
+    };
+    world.ask(primary, write(vec![expiring])).unwrap();
+    world.pass(20_000);
+    assert_eq!(world.quiescent_replicas(), 3);
+    let written = world.current_status(primary).commit;
+    world.pass(179_800);
+    assert_eq!(world.current_status(primary).commit, written);
+    world.pass(400);
+    assert_eq!(world.current_status(primary).commit, written.next());
+}
+
+#[test]
+fn one_slow_write_before_an_idle_period_removes_no_backup() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    let version = world.configuration.version;
+    world.stalled = Some(backup_of(primary));
+    world.begin(primary, write(vec![put("k", "2")]));
+    world.pass(300);
+    world.stalled = None;
+    world.pass(10_000);
+    assert_eq!(world.quiescent_replicas(), 3);
+    world.ask(primary, write(vec![put("k", "3")])).unwrap();
+    assert_eq!(world.configuration.version, version);
+}
+
+#[test]
+fn a_group_becomes_quiescent_after_a_snapshot() {
+    let (mut world, primary) = World::quiescent(Mode::Sync);
+    world.crash(backup_of(primary));
+    world.until_in_sync(2);
+    for _ in 0..20 {
+        let large = WriteOp::new(bytes::Bytes::from_static(b"k"), Mutation::put(vec![0; 500_000]));
+        world.ask(primary, write(vec![large])).unwrap();
+    }
+    world.start(backup_of(primary));
+    world.pass(5_000);
+    let installed = |(_, o): &(NodeId, Observation)| matches!(o, Observation::SnapshotInstalled { .. });
+    assert!(world.observed.iter().any(installed));
+    world.group_messages = 0;
+    world.pass(5_000);
+    assert_eq!(world.group_messages, 0);
+}
