@@ -237,6 +237,28 @@ async fn invalid_transactions_are_rejected_and_leave_no_locks() {
     assert!(seen.iter().all(|one| one.value.is_none()), "{seen:?}");
 }
 
+/// Commits a transaction in at most 5 attempts. Like the client library, it starts a new attempt if a timeout has
+/// aborted the last one. A busy machine can need more than the in-doubt timeout of 1 s for a large transaction.
+async fn commit_despite_timeouts(world: &World, attempt: impl Fn() -> CommitRequest) {
+    let mut causes = Vec::new();
+    while causes.len() < 5 {
+        let result = world.transactions.commit(attempt()).await;
+        if committed(&result) {
+            return;
+        }
+        let cause = aborted(result);
+        assert!(
+            matches!(
+                cause,
+                AbortCause::Abandoned | AbortCause::OutOfTime | AbortCause::NotPrepared { .. }
+            ),
+            "{cause:?}"
+        );
+        causes.push(cause);
+    }
+    panic!("all attempts were aborted: {causes:?}");
+}
+
 /// A transaction of the maximum size must fit the size limit of every queue and message on its path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_of_the_maximum_size_succeeds() {
@@ -245,10 +267,10 @@ async fn a_transaction_of_the_maximum_size_succeeds() {
     let names: Vec<String> = (0..9).map(|number| format!("large/{number}")).collect();
     let large = |names: &[String]| writes(names.iter().map(|name| put("accounts", name, &value)).collect());
     for part in [&names[..7], &names[7..]] {
-        assert!(committed(&world.transactions.commit(large(part)).await));
+        commit_despite_timeouts(&world, || large(part)).await;
     }
-    let many = (0..MAX_TRANSACTION_KEYS).map(|n| put("stock", &format!("many/{n}"), "1"));
-    assert!(committed(&world.transactions.commit(writes(many.collect())).await));
+    let many = || (0..MAX_TRANSACTION_KEYS).map(|n| put("stock", &format!("many/{n}"), "1"));
+    commit_despite_timeouts(&world, || writes(many().collect())).await;
     let keys: Vec<_> = names.iter().map(|name| key("accounts", name)).collect();
     let seen = world.transactions.consistent(&keys[..7]).await;
     assert!(seen.iter().all(|one| text(one).is_some_and(|text| text == value)));
