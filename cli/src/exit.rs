@@ -29,7 +29,7 @@ pub enum Exit {
     Unreachable = 6,
     /// Some records of an import were malformed or rejected. The others were written.
     Partial = 7,
-    /// The demo found a broken guarantee.
+    /// The demo or a lab scenario found a broken guarantee.
     Violation = 8,
     /// Every attempt of a transaction was aborted. Nothing was applied.
     Aborted = 9,
@@ -48,7 +48,7 @@ Exit codes:
   5  unknown outcome: the request may have been applied (the error shows how to check)
   6  no server responded in time; nothing was applied
   7  some records of an import were malformed or rejected; the others were written
-  8  the demo found a broken guarantee
+  8  the demo or a lab scenario found a broken guarantee
   9  a transaction was aborted at every attempt; nothing was applied
   130  stopped by Ctrl-C or SIGTERM; the error states what was left behind";
 

@@ -111,6 +111,8 @@ async fn carry_out(cli: Cli) -> CommandResult {
     match cli.command {
         Command::Demo(args) => demo::run(&context, &args).await,
         Command::Dev(args) => commands::dev::run(&context, &args).await,
+        Command::Lab(args) => commands::lab::run(&context, &args).await,
+        Command::Tradeoff(args) => commands::tradeoff::run(&context, &args).await,
         Command::Get(args) => commands::get::run(&context, &args).await,
         Command::Put(args) => commands::put::run(&context, &args).await,
         Command::Delete(args) => commands::delete::run(&context, &args).await,

@@ -112,7 +112,7 @@ async fn accept(listener: TcpListener, endpoint: Arc<Endpoint>) {
         let endpoint = Arc::clone(&endpoint);
         tokio::spawn(async move {
             let connection = match &endpoint.acceptor {
-                Some(acceptor) => acceptor.handshake(stream, peer, None).await,
+                Some(acceptor) => acceptor.accept(stream, peer).await,
                 None => Some(Connection::Plain(stream, None)),
             };
             if let Some(connection) = connection {

@@ -14,7 +14,7 @@ use crate::primary_change::{PrimaryChange, PromotionCommand};
 use crate::service::until;
 use crate::tokens;
 use crate::visible;
-use cluster_status::status_response;
+pub(crate) use cluster_status::status_response;
 use fulcrum_common::Clock;
 use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::{Caller, Guard, Verb};

@@ -2,7 +2,7 @@
 
 use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
-use fulcrum_common::config::{ConfigError, Validate, check_deadline, check_most, check_ports, duration};
+use fulcrum_common::config::{ConfigError, Validate, check_deadline, check_listen, check_most, check_ports, duration};
 use fulcrum_common::listener::ConnectionsConfig;
 use fulcrum_common::tls::TlsConfig;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,13 @@ pub struct RouterConfig {
     pub listen: SocketAddr,
     /// Address of the Prometheus endpoint. If unset, metrics are not served.
     pub metrics_listen: Option<SocketAddr>,
+    /// Address of the read-only web console. If unset, the console is not served.
+    pub console_listen: Option<SocketAddr>,
+    /// Whether the console shows keys and values.
+    pub console_values: bool,
+    /// DNS names under which browsers reach the console, separated by commas. The console always accepts IP addresses
+    /// and `localhost`.
+    pub console_hosts: String,
     /// Allows unencrypted connections on addresses that other machines can reach.
     pub insecure_listen: bool,
     /// Deadline of requests that specify none, for example `5s`.
@@ -46,6 +53,9 @@ impl Default for RouterConfig {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 7400)),
             metrics_listen: None,
+            console_listen: None,
+            console_values: true,
+            console_hosts: String::new(),
             insecure_listen: false,
             default_deadline: Duration::from_secs(5),
             requests_max: 20_000,
@@ -62,6 +72,9 @@ impl Default for RouterConfig {
 impl Validate for RouterConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
+        if let Some(console) = self.console_listen {
+            check_listen("console_listen", console, self.insecure_listen || self.tls.is_on())?;
+        }
         self.connections.validate()?;
         check_deadline("default_deadline", self.default_deadline)?;
         check_most("transactions_max", self.transactions_max, "transaction")?;

@@ -14,6 +14,7 @@
 //!   `coalesce` coalesces them.
 //! - `scan` merges the groups' keys in order. `watch` follows the groups' logs.
 //! - `admin` serves operators. `primary_change` waits for an operator-requested change of primary to complete.
+//! - [`Inspector`] gives the web console read-only access to these services.
 //! - `backup` makes a consistent cut through all groups and reads it.
 //!
 //! The router updates its view from the metadata store in the background. No request waits for metadata.
@@ -37,6 +38,7 @@ mod certificates;
 mod coalesce;
 mod dispatch;
 mod drops;
+mod inspector;
 mod pipeline;
 mod placing;
 mod primary_change;
@@ -51,4 +53,5 @@ mod key_issuer;
 mod metrics;
 
 pub use config::RouterConfig;
+pub use inspector::{Inspector, NodeAnswers};
 pub use server::{Router, RunningRouter};

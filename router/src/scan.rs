@@ -259,7 +259,7 @@ fn range(start: Bytes, end: Bytes, prefix: &Bytes) -> Result<(Bytes, Bytes), Req
     Ok((start, end))
 }
 
-fn token(key: &[u8]) -> Bytes {
+pub(crate) fn token(key: &[u8]) -> Bytes {
     let mut token = Vec::with_capacity(key.len() + 1);
     token.push(TOKEN_VERSION);
     token.extend_from_slice(key);

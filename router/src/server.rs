@@ -6,6 +6,7 @@ use crate::backup::BackupService;
 use crate::config::RouterConfig;
 use crate::dispatch::Dispatch;
 use crate::drops::KeyspaceDrops;
+use crate::inspector::Inspector;
 use crate::key_issuer::KeyIssuer;
 use crate::metrics::Metrics;
 use crate::service::KvService;
@@ -22,7 +23,7 @@ use fulcrum_common::metadata::{ClusterStore, StoreError};
 use fulcrum_common::metrics::Metrics as Registry;
 use fulcrum_common::metrics_server::MetricsServer;
 use fulcrum_common::routing::{Backends, ClusterClock, RoutingTable, StreamedGroupClient, follow};
-use fulcrum_common::tls::{Acceptor, Dialer, Port, Tls, connections};
+use fulcrum_common::tls::{Dialer, Port, Tls, connections};
 use fulcrum_common::wire::v1::admin_server::AdminServer;
 use fulcrum_common::wire::v1::backup_server::BackupServer;
 use fulcrum_common::wire::v1::kv_server::KvServer;
@@ -33,7 +34,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
@@ -63,6 +65,8 @@ pub struct RunningRouter {
     address: SocketAddr,
     metrics_server: Option<MetricsServer>,
     registry: PrometheusRegistry,
+    /// `None` until the router's thread has created the services.
+    inspector: watch::Receiver<Option<Inspector>>,
     lifecycle: Lifecycle,
     stop: Option<oneshot::Sender<Stop>>,
     thread: ServiceThread,
@@ -79,6 +83,12 @@ impl RunningRouter {
     #[must_use]
     pub fn registry(&self) -> &PrometheusRegistry {
         &self.registry
+    }
+
+    /// Returns read-only access to the router's services, or `None` if the router failed before it created them.
+    pub async fn inspector(&self) -> Option<Inspector> {
+        let mut inspector = self.inspector.clone();
+        inspector.wait_for(Option::is_some).await.ok()?.clone()
     }
 
     /// Returns the address of the `/metrics` endpoint, if it is enabled.
@@ -156,9 +166,9 @@ impl Router {
         let lifecycle = Lifecycle::of("router");
         let (scraped, ready) = (registry.registry().clone(), lifecycle.readiness());
         let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), scraped, ready).await?;
-        let acceptor = tls.map(|tls| tls.acceptor(Port::Clients));
         let limits = ConnectionLimits::of(&config.connections, &registry)?;
         let (stop, stopped) = oneshot::channel::<Stop>();
+        let (inspectors, inspector) = watch::channel(None);
         let parts = RouterParts {
             config,
             store,
@@ -169,14 +179,16 @@ impl Router {
             guard,
             audit,
             lifecycle: lifecycle.clone(),
-            acceptor,
+            tls,
             limits,
+            inspectors,
         };
         let thread = ServiceThread::start("fulcrum-router".into(), move || run(parts, listener, stopped))?;
         Ok(RunningRouter {
             address,
             metrics_server,
             registry: registry.registry().clone(),
+            inspector,
             lifecycle,
             stop: Some(stop),
             thread,
@@ -199,8 +211,9 @@ struct RouterParts {
     guard: Arc<Guard>,
     audit: Audit,
     lifecycle: Lifecycle,
-    acceptor: Option<Acceptor>,
+    tls: Option<Arc<Tls>>,
     limits: ConnectionLimits,
+    inspectors: watch::Sender<Option<Inspector>>,
 }
 
 /// Runs the router until it stops. Returns an error if it stopped because of a failure.
@@ -246,8 +259,9 @@ async fn serve(
         guard,
         audit,
         lifecycle,
-        acceptor,
+        tls,
         limits,
+        inspectors,
     } = parts;
     let default_deadline = config.default_deadline;
     let bounds = Bounds {
@@ -290,6 +304,14 @@ async fn serve(
         default_deadline,
         lifecycle: lifecycle.clone(),
     };
+    inspectors.send_replace(Some(Inspector {
+        runtime: Handle::current(),
+        admin: admin.clone(),
+        kv: kv.clone(),
+        transactions: transactions.clone(),
+        tls: tls.clone(),
+    }));
+    let acceptor = tls.map(|tls| tls.acceptor(Port::Clients));
     let (health, health_service) = Health::serving(SERVICES).await;
     let (reflection, older_reflection) = listener::reflection(SERVICES)?;
     let incoming = connections(TcpListener::from_std(listener)?, acceptor, limits);

@@ -23,16 +23,17 @@ pub(crate) fn sees(caller: &Caller, keyspace: &str) -> Result<(), Status> {
     may.map_err(|error| status::error_to_status(&error))
 }
 
-/// Removes the groups of keyspaces that the caller may not read.
+/// Removes the groups and failovers of keyspaces that the caller may not read.
 pub(crate) fn status(caller: &Caller, map: &ClusterMap, response: &mut v1::StatusResponse) {
     response.groups.retain(|group| caller.sees(&group.keyspace));
-    let Some(placement) = &mut response.placement else {
-        return;
-    };
     let seen = |group: u64| {
         let keyspace = map.groups().get(&GroupId(group)).map(|group| group.keyspace);
         let keyspace = keyspace.and_then(|keyspace| map.keyspace(keyspace));
         caller.sees(keyspace.map_or(Scope::ALL, |keyspace| &keyspace.name))
+    };
+    response.failovers.retain(|failover| seen(failover.group));
+    let Some(placement) = &mut response.placement else {
+        return;
     };
     placement.under_replicated.retain(|group| seen(*group));
     placement.narrow.retain(|group| seen(*group));

@@ -57,6 +57,9 @@ pub struct RouterArguments {
     /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7400]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
+    /// Listen address for the read-only web console; not served if omitted
+    #[arg(long, value_name = "ADDR")]
+    pub console_listen: Option<SocketAddr>,
     /// Arguments that all processes have.
     #[command(flatten)]
     pub common: CommonArgs,
@@ -150,6 +153,7 @@ impl RouterArguments {
         self.common
             .overrides("router", "cluster_id")
             .set("router.listen", self.listen)
+            .set("router.console_listen", self.console_listen)
     }
 }
 

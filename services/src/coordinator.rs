@@ -32,7 +32,12 @@ async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<()
         () = signals.next() => return Ok(()),
     };
     let coordinator = RunningCoordinator::start(coordinator, store, Arc::new(SystemClock)).await?;
-    announce("coordinator", coordinator.address(), coordinator.metrics_address())?;
+    announce(
+        "coordinator",
+        coordinator.address(),
+        coordinator.metrics_address(),
+        None,
+    )?;
     tokio::select! {
         ended = coordinator.ended() => return Err(ExitReason::of_end(ended)),
         () = signals.next() => {}

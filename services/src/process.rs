@@ -128,13 +128,20 @@ impl Signals {
     }
 }
 
-/// Prints the addresses of a service that is ready, as one line of JSON on standard output.
+/// Prints the addresses of a service that is ready, as one line of JSON on standard output. The line has the field
+/// `console` only if the service has a console.
 ///
 /// # Errors
 /// Standard output is closed.
-pub fn announce(what: &str, address: SocketAddr, metrics: Option<SocketAddr>) -> Result<(), ExitReason> {
+pub fn announce(
+    what: &str,
+    address: SocketAddr,
+    metrics: Option<SocketAddr>,
+    console: Option<SocketAddr>,
+) -> Result<(), ExitReason> {
     let metrics = metrics.map_or("null".to_owned(), |metrics| format!("\"{metrics}\""));
-    let line = format!("{{\"serving\":\"{what}\",\"address\":\"{address}\",\"metrics\":{metrics}}}\n");
+    let console = console.map_or(String::new(), |console| format!(",\"console\":\"{console}\""));
+    let line = format!("{{\"serving\":\"{what}\",\"address\":\"{address}\",\"metrics\":{metrics}{console}}}\n");
     let mut stdout = std::io::stdout().lock();
     let written = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     written.map_err(|error| ExitReason::Service(format!("cannot write to standard output: {error}")))

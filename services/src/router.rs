@@ -6,6 +6,7 @@ use crate::settings::RouterSettings;
 use crate::waiting;
 use clap::Parser;
 use fulcrum_common::{StartError, SystemClock};
+use fulcrum_console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_router::Router;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -26,15 +27,24 @@ async fn serve(settings: RouterSettings, mut signals: Signals) -> Result<(), Exi
         store = waiting::for_metadata(settings.etcd, cluster, router.metrics_listen, &router.tls) => store?,
         () = signals.next() => return Ok(()),
     };
+    let console = ConsoleOptions::of(&router);
     let router = Router::start(router, store, Arc::new(SystemClock)).await?;
-    announce("router", router.address(), router.metrics_address())?;
+    let console = match console {
+        Some(options) => Some(Console::start(&router, options).await?),
+        None => None,
+    };
+    let console_address = console.as_ref().map(RunningConsole::address);
+    announce("router", router.address(), router.metrics_address(), console_address)?;
     tokio::select! {
         ended = router.ended() => return Err(ExitReason::of_end(ended)),
         () = signals.next() => {}
     }
     // `shutdown` blocks, so run it on another thread. Calls in flight may still need the current thread for their
     // requests to etcd.
-    let stopping = tokio::task::spawn_blocking(move || router.shutdown());
+    let stopping = tokio::task::spawn_blocking(move || {
+        drop(console);
+        router.shutdown();
+    });
     let stopped = signals.while_stopping(stopping).await?;
     stopped.map_err(|error| ExitReason::Service(format!("the router did not shut down cleanly: {error}")))
 }

@@ -43,7 +43,7 @@ async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), 
     let lease = shard_node.times.node_lease;
     let metadata = Arc::new(OwnCluster::new(guarded, cluster, node, data_dir, lease));
     let node = ShardNode::start(shard_node, metadata.clone(), Arc::new(SystemClock)).await?;
-    announce(&node.node().to_string(), node.local_addr(), node.metrics_addr())?;
+    announce(&node.node().to_string(), node.local_addr(), node.metrics_addr(), None)?;
     tokio::select! {
         ended = node.ended() => return Err(ExitReason::of_end(ended)),
         reason = metadata.refused() => {

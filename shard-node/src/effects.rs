@@ -2,6 +2,7 @@
 
 use crate::cluster::{Call, Cluster};
 use crate::event::{CallId, Event, Observation, Output, RequestId};
+use crate::failover_history::FailoverHistory;
 use crate::inbox::{Inbox, Reply};
 use crate::metrics::{NodeMetrics, RequestLabels, RequestMetrics};
 use crate::traces::Traces;
@@ -29,6 +30,7 @@ pub(crate) struct Effects {
     waiters: InFlightTable<ResponseWaiter>,
     group_caller: GroupCaller,
     traces: Traces,
+    failovers: FailoverHistory,
 }
 
 /// Sends requests to other groups. The requests fail if the node has no `GroupClient`.
@@ -72,6 +74,7 @@ impl Effects {
             requests,
             waiters: InFlightTable::default(),
             traces: Traces::default(),
+            failovers: FailoverHistory::default(),
         }
     }
 
@@ -107,6 +110,11 @@ impl Effects {
         &mut self.traces
     }
 
+    /// The recent failovers to this node.
+    pub(crate) fn failovers(&self) -> &FailoverHistory {
+        &self.failovers
+    }
+
     /// Runs one output. Returns the reason if the node must stop.
     pub(crate) fn run(&mut self, now: Mono, output: Output) -> Option<String> {
         match output {
@@ -137,7 +145,10 @@ impl Effects {
             Output::ReadConfiguration { group } => self.cluster.call(Call::ReadConfiguration { group }),
             Output::ReadLease { group, node } => self.cluster.call(Call::ReadLease { group, node }),
             Output::RecordDiskVersion { version } => self.cluster.call(Call::RecordDiskVersion { version }),
-            Output::Observed(observation) => self.observe(&observation),
+            Output::Observed(observation) => {
+                self.failovers.observe(now, &observation);
+                self.observe(&observation);
+            }
             Output::Fatal { reason } => return Some(reason),
         }
         None

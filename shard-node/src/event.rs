@@ -227,6 +227,8 @@ pub enum Observation {
         group: GroupId,
         /// The group's new epoch.
         epoch: Epoch,
+        /// The last primary that this replica followed. `None` if it has followed none since it last led or started.
+        from: Option<NodeId>,
         /// Durations of the failover phases so far. `first_acknowledgement` is not known yet.
         phases: FailoverPhases,
     },

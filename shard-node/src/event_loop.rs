@@ -10,13 +10,15 @@
 use crate::disk::DiskWatch;
 use crate::effects::Effects;
 use crate::event::{Event, Output};
+use crate::failover_history::PastFailover;
 use crate::inbox::{Inbox, InboxBatch, Notice, Submission};
 use crate::metrics::{NodeMetrics, RequestLabels};
 use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::{BatchDone, Certificate, StorageError};
+use crate::transport::Network;
 use fulcrum_common::Clock;
-use fulcrum_types::{Mono, Now, Operation};
-use std::collections::VecDeque;
+use fulcrum_types::{Mono, NodeId, Now, Operation};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -33,10 +35,23 @@ const REFRESH_EVERY: Duration = Duration::from_secs(1);
 pub(crate) enum Inquiry {
     /// State of the node and its replicas.
     Status(oneshot::Sender<(NodeStatus, Vec<GroupStatus>)>),
+    /// Health of the disk, recent failovers, and counters for operators.
+    Health(oneshot::Sender<NodeHealth>),
     /// Lowest and highest replicated time among the node's groups, in milliseconds.
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
     /// Loss certificates stored on the node.
     Certificates(oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
+}
+
+/// The part of a node's status that the event loop keeps, outside of [`Node`].
+pub(crate) struct NodeHealth {
+    pub(crate) now: Mono,
+    pub(crate) disk_healthy: bool,
+    /// Oldest first.
+    pub(crate) failovers: Vec<PastFailover>,
+    /// How often a commit waited only for one peer, by peer.
+    pub(crate) commit_waits: BTreeMap<NodeId, u64>,
+    pub(crate) invalid_aborts: u64,
 }
 
 /// Why the loop ended.
@@ -88,11 +103,12 @@ impl EventLoop {
         }
     }
 
-    /// Runs iterations until a shutdown is requested or the storage fails.
-    pub(crate) async fn run(mut self) -> (Node, End) {
+    /// Runs iterations until a shutdown is requested or the storage fails. Runs none while `network` pauses `node`.
+    pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, End) {
         let mut inbox_batch = InboxBatch::default();
         loop {
             self.inbox.take(&mut inbox_batch).await;
+            network.resumed(node).await;
             if let Some(end) = self.iterate(&mut inbox_batch) {
                 return (self.node, end);
             }
@@ -255,6 +271,15 @@ impl EventLoop {
             Inquiry::Status(to) => {
                 self.node.update_quiescent(now);
                 let _ = to.send((self.status(), self.node.group_statuses(now).collect()));
+            }
+            Inquiry::Health(to) => {
+                let _ = to.send(NodeHealth {
+                    now: now.mono,
+                    disk_healthy: self.disk.is_healthy(now.mono),
+                    failovers: self.effects.failovers().to_vec(),
+                    commit_waits: self.metrics.commit_waits(),
+                    invalid_aborts: self.metrics.invalid_aborts(),
+                });
             }
             Inquiry::GroupTimes(to) => {
                 let _ = to.send(self.node.group_times(now.mono));

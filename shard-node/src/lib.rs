@@ -23,6 +23,7 @@ mod cluster;
 mod disk;
 mod effects;
 mod event_loop;
+mod failover_history;
 mod failpoints;
 mod listen;
 mod log;

@@ -110,18 +110,26 @@ impl NodeRuntime {
         };
         let (node, hand_over) = (config.node(), config.times.hand_over);
         let result = runtime.block_on(async {
-            let (tasks, event_loop, at) =
-                match start(config, metadata, clock, network, others, orders.shutdown.clone()).await {
-                    Ok(all) => all,
-                    Err(error) => {
-                        let _ = started.send(Err(error));
-                        return Ok(());
-                    }
-                };
+            let (tasks, event_loop, at) = match start(
+                config,
+                metadata,
+                clock,
+                network.clone(),
+                others,
+                orders.shutdown.clone(),
+            )
+            .await
+            {
+                Ok(all) => all,
+                Err(error) => {
+                    let _ = started.send(Err(error));
+                    return Ok(());
+                }
+            };
             let _ = started.send(Ok(at));
             tokio::select! {
                 () = orders.crash.cancelled() => Ok(()),
-                end = work(tasks, event_loop, &orders, node, hand_over) => end,
+                end = work(tasks, event_loop, &orders, &network, node, hand_over) => end,
             }
         });
         // Shut down without waiting for blocking tasks, because a disk probe may hang.
@@ -135,6 +143,7 @@ async fn work(
     mut tasks: NodeTasks,
     event_loop: EventLoop,
     orders: &Orders,
+    network: &Network,
     node: NodeId,
     hand_over: Duration,
 ) -> Result<(), String> {
@@ -149,7 +158,7 @@ async fn work(
         std::future::pending::<()>().await;
     };
     let (node, end) = tokio::select! {
-        ended = event_loop.run() => ended,
+        ended = event_loop.run(network, node) => ended,
         () = leave => return Ok(()),
         // The node cannot work without its gRPC server. If the server fails, the node stops without a clean shutdown,
         // and its supervisor restarts it.

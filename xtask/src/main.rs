@@ -16,6 +16,7 @@ mod bench;
 mod chaos;
 mod cluster;
 mod compose;
+mod console;
 mod dashboards;
 mod dataset;
 mod debian_fetch;
@@ -26,6 +27,7 @@ mod http;
 mod image;
 mod interop;
 mod k8s;
+mod npm;
 mod packages;
 mod process;
 mod report;
@@ -114,6 +116,9 @@ enum Command {
     /// Run and test deploy/compose.yaml with local images. Needs docker
     #[command(after_help = compose::HELP)]
     Compose(compose::ComposeArgs),
+    /// Test the web console and the lab in a headless browser
+    #[command(after_help = console::HELP)]
+    Console(console::ConsoleArgs),
     /// Check the Grafana dashboards against a real cluster
     #[command(after_help = "Example:\n  \
         cargo xtask dashboards check   start a cluster, add load, kill a node, and evaluate every query")]
@@ -189,6 +194,7 @@ fn dispatch(command: Command) -> anyhow::Result<u8> {
         Command::Chaos(args) => chaos::run(&args.flags),
         Command::Cluster(args) => cluster::run(&args),
         Command::Compose(args) => compose::run(&args),
+        Command::Console(args) => console::run(&args),
         Command::Dashboards(args) => dashboards::run(&args),
         Command::Deploy(args) => deploy::run(&args),
         Command::Traces(args) => traces::run(&args),

@@ -1,5 +1,6 @@
 //! Starts, crashes, restarts and stops the parts of a cluster.
 
+use crate::node_faults::NodeFaults;
 use crate::options::{LocalClusterOptions, MetricsPorts, loopback};
 use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
@@ -45,6 +46,7 @@ pub struct LocalCluster {
 /// A node and its configuration. The configuration is kept while the node is down.
 struct NodeSlot {
     config: ShardNodeConfig,
+    faults: Arc<NodeFaults>,
     running: Option<RunningShardNode>,
 }
 
@@ -71,7 +73,7 @@ impl LocalCluster {
         metadata.spawn_expiry(EXPIRE_EVERY);
         let cluster_id = metadata.cluster_id().clone();
         let shared: Arc<dyn Metadata> = Arc::new(metadata.clone());
-        let store = ClusterStore::open(Arc::clone(&shared), cluster_id.clone()).await;
+        let store = ClusterStore::open(shared, cluster_id.clone()).await;
         let store = store.map_err(no_metadata)?;
         check_nodes(&store, &data_dir, options.nodes).await?;
 
@@ -88,16 +90,18 @@ impl LocalCluster {
                 zone: (options.zones > 0).then(|| format!("z{}", (number - 1) % options.zones + 1)),
                 memory: options.memory.or_else(|| Some(default_memory(options.nodes))),
                 times: options.times.clone(),
+                slow_replicas: options.slow_replicas.clone(),
                 auth: options.auth.clone(),
                 tls: options.tls.clone(),
                 ..ShardNodeConfig::default()
             };
-            let node =
-                ShardNode::start_in(network.clone(), config.clone(), Arc::clone(&shared), Arc::clone(&clock)).await?;
+            let faults = Arc::new(NodeFaults::new(metadata.clone(), Arc::clone(&clock)));
+            let node = ShardNode::start_in(network.clone(), config.clone(), faults.clone(), faults.clone()).await?;
             nodes.insert(
                 NodeId(number),
                 NodeSlot {
                     config,
+                    faults,
                     running: Some(node),
                 },
             );
@@ -130,6 +134,12 @@ impl LocalCluster {
         let all: Vec<NodeId> = cluster.nodes.keys().copied().collect();
         cluster.wait_until_known(&all).await?;
         Ok(cluster)
+    }
+
+    /// The first router.
+    #[must_use]
+    pub fn router(&self) -> &RunningRouter {
+        &self.router
     }
 
     /// The listen address of the first router.
@@ -215,6 +225,24 @@ impl LocalCluster {
         true
     }
 
+    /// The network between the nodes. It can drop and delay messages, and pause nodes.
+    #[must_use]
+    pub fn network(&self) -> &Network {
+        &self.network
+    }
+
+    /// The wall clock of a node and its connection to the metadata store. Their faults survive a restart of the node.
+    #[must_use]
+    pub fn node_faults(&self, node: NodeId) -> Option<Arc<NodeFaults>> {
+        Some(self.nodes.get(&node)?.faults.clone())
+    }
+
+    /// The embedded metadata store, which can simulate an outage.
+    #[must_use]
+    pub fn metadata(&self) -> &EmbeddedMetadata {
+        &self.metadata
+    }
+
     /// Drops all messages from this node to other nodes until [`LocalCluster::heal_network`].
     /// Clients and the metadata store still reach the node.
     pub fn silence_node(&self, node: NodeId) {
@@ -259,7 +287,7 @@ impl LocalCluster {
         if slot.running.is_some() {
             return Ok(());
         }
-        let (metadata, clock) = (Arc::new(self.metadata.clone()), Arc::clone(&self.clock));
+        let (metadata, clock) = (slot.faults.clone(), slot.faults.clone());
         let started = ShardNode::start_in(self.network.clone(), slot.config.clone(), metadata, clock);
         slot.running = Some(started.await?);
         self.wait_until_known(&[node]).await

@@ -8,7 +8,10 @@
 //! starts, because nodes register their addresses and routers follow the cluster map. All nodes run in this process.
 
 mod cluster;
+mod node_faults;
 mod options;
 
 pub use cluster::LocalCluster;
+pub use fulcrum_shard_node::Network;
+pub use node_faults::NodeFaults;
 pub use options::{LocalClusterOptions, MetricsPorts};

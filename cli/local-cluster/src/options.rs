@@ -5,7 +5,7 @@ use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::error::StartError;
 use fulcrum_common::memory::ByteSize;
 use fulcrum_common::tls::TlsConfig;
-use fulcrum_shard_node::config::TimesConfig;
+use fulcrum_shard_node::config::{SlowReplicasConfig, TimesConfig};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -40,6 +40,8 @@ pub struct LocalClusterOptions {
     pub memory: Option<ByteSize>,
     /// Timeouts of the nodes.
     pub times: TimesConfig,
+    /// When the nodes remove slow replicas from in-sync sets.
+    pub slow_replicas: SlowReplicasConfig,
     /// Authentication and authorization, for all parts.
     pub auth: AuthConfig,
     /// Audit log of operator commands, for all routers.
@@ -59,6 +61,7 @@ impl Default for LocalClusterOptions {
             zones: 0,
             memory: None,
             times: TimesConfig::default(),
+            slow_replicas: SlowReplicasConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
             tls: TlsConfig::default(),

@@ -8,8 +8,10 @@ mod cert;
 mod cluster;
 mod files;
 mod keys;
+mod lab;
 mod placement;
 mod processes;
+mod scenarios;
 mod token;
 mod txn;
 
@@ -20,8 +22,10 @@ pub use cluster::{
 };
 pub use files::{ExportArgs, ImportArgs};
 pub use keys::{CasArgs, DeleteArgs, GetArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
+pub use lab::{LabArgs, TradeoffArgs};
 pub use placement::{NodeCommand, PlacementCommand, PlacementSetArgs};
 pub use processes::{BenchArgs, DemoArgs, DevArgs};
+pub use scenarios::{LabCommand, LabRunArgs};
 pub use token::{Generated, TokenCommand, TokenCreateArgs};
 pub use txn::{TxnCommand, TxnListArgs, TxnResolveArgs, TxnRunArgs, TxnShowArgs, TxnState};
 
@@ -201,6 +205,12 @@ pub enum Command {
     /// Run a whole cluster in this process until stopped
     #[command(after_help = "Example:\n  fulcrum dev --nodes 5 --data-dir ./data")]
     Dev(DevArgs),
+    /// Run a cluster in this process, with a web page on which you kill nodes, cut links and play scenarios
+    #[command(after_help = "Examples:\n  fulcrum lab --nodes 5\n  fulcrum lab run lose-a-write")]
+    Lab(LabArgs),
+    /// Measure latency, availability, staleness and lost writes of every mode under faults (about 40 s)
+    #[command(after_help = "Example:\n  fulcrum tradeoff -o json")]
+    Tradeoff(TradeoffArgs),
     /// Create, list, show, alter and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
@@ -355,6 +365,9 @@ mod tests {
             "fulcrum bench --workload Z",
             "fulcrum demo --nodes 2",
             "fulcrum dev --listen nowhere",
+            "fulcrum lab --nodes 2",
+            "fulcrum lab --data-dir d",
+            "fulcrum tradeoff --duration 1s",
             "fulcrum outcome k --client 1 --sequence 1 --issued-at 1",
             "fulcrum node drain",
             "fulcrum placement set",

@@ -46,6 +46,9 @@ pub struct DevArgs {
     /// Address of the router's metrics endpoint. Node N uses this port plus N
     #[arg(long, value_name = "ADDR")]
     pub metrics_listen: Option<SocketAddr>,
+    /// Address of the web console [default: 127.0.0.1:7480, or a free port if that one is in use]
+    #[arg(long, value_name = "ADDR")]
+    pub console_listen: Option<SocketAddr>,
     /// Allow addresses that other machines can reach, without encryption
     #[arg(long)]
     pub insecure_listen: bool,

@@ -4,18 +4,25 @@ use crate::args::DevArgs;
 use crate::commands::cert::{config_of, exports};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
+use fulcrum_common::StartError;
 use fulcrum_common::config::check_listen;
+use fulcrum_console::{Console, ConsoleOptions, RunningConsole};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions, MetricsPorts};
 use fulcrum_types::NodeId;
 use serde_json::{Value, json};
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use tokio::signal::unix::{SignalKind, signal};
+
+/// Default port of the web console.
+const CONSOLE_PORT: u16 = 7480;
 
 /// Runs a cluster.
 pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     // Metrics are never encrypted here, even with `--tls`.
     let ports = [
         ("listen", Some(args.listen), args.tls.is_some()),
+        ("console-listen", args.console_listen, args.tls.is_some()),
         ("metrics-listen", args.metrics_listen, false),
     ];
     for (flag, address, encrypted) in ports {
@@ -39,16 +46,31 @@ pub async fn run(context: &Context, args: &DevArgs) -> CommandResult {
     let mut cluster = LocalCluster::start(options)
         .await
         .map_err(|error| CliError::start("cannot start the cluster", &error))?;
+    let console = start_console(&cluster, args.console_listen)
+        .await
+        .map_err(|error| CliError::start("cannot start the web console", &error))?;
     match context.json() {
-        true => print(&format!("{}\n", as_json(&cluster)))?,
-        false => print(&welcome(context, &cluster, args))?,
+        true => print(&format!("{}\n", as_json(&cluster, &console)))?,
+        false => print(&welcome(context, &cluster, &console, args))?,
     }
     let result = serve(&mut cluster, &mut stopping).await;
     note("stopping the cluster");
+    drop(console);
     for (node, why) in cluster.stop().await {
         note(&format!("{node} did not shut down cleanly: {why}"));
     }
     result
+}
+
+/// Starts the web console at `listen`. Without that address, uses the default port, or a free port if another process
+/// has the default one.
+async fn start_console(cluster: &LocalCluster, listen: Option<SocketAddr>) -> Result<RunningConsole, StartError> {
+    let start = |address| Console::start(cluster.router(), ConsoleOptions::new(address));
+    let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    match start(listen.unwrap_or(loopback(CONSOLE_PORT))).await {
+        Err(StartError::PortInUse { .. }) if listen.is_none() => start(loopback(0)).await,
+        started => started,
+    }
 }
 
 /// Runs until a signal arrives or no node is left.
@@ -100,7 +122,7 @@ impl StopSignals {
     }
 }
 
-fn welcome(context: &Context, cluster: &LocalCluster, args: &DevArgs) -> String {
+fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, args: &DevArgs) -> String {
     let paint = context.paint;
     let router = cluster.router_address();
     let kept = match &args.data_dir {
@@ -114,6 +136,7 @@ fn welcome(context: &Context, cluster: &LocalCluster, args: &DevArgs) -> String 
     );
     let mut line = |name: &str, what: String| text.push_str(&format!("  {name:<9}{what}\n"));
     line("router", paint.cyan(&router.to_string()));
+    line("console", paint.cyan(&console.url()));
     for node in cluster.nodes() {
         line(&node.to_string(), address(cluster, node));
     }
@@ -143,7 +166,7 @@ fn address(cluster: &LocalCluster, node: NodeId) -> String {
         .map_or("down".to_owned(), |address| address.to_string())
 }
 
-fn as_json(cluster: &LocalCluster) -> Value {
+fn as_json(cluster: &LocalCluster, console: &RunningConsole) -> Value {
     let nodes = cluster.nodes().map(|node| {
         json!({
             "id": node.0,
@@ -154,6 +177,7 @@ fn as_json(cluster: &LocalCluster) -> Value {
     json!({
         "cluster_id": cluster.store().cluster_id().to_string(),
         "router": cluster.router_address().to_string(),
+        "console": console.url(),
         "metrics": cluster.router_metrics_address().map(|address| address.to_string()),
         "nodes": nodes.collect::<Vec<_>>(),
         "data_dir": cluster.data_dir().display().to_string(),

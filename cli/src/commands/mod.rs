@@ -7,12 +7,14 @@ pub mod completions;
 pub mod dev;
 pub mod failover;
 pub mod keyspace;
+pub mod lab;
 pub mod metadata;
 pub mod node;
 pub mod placement;
 pub mod replay;
 pub mod status;
 pub mod token;
+pub mod tradeoff;
 
 pub mod cas;
 pub mod delete;

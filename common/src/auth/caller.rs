@@ -166,6 +166,15 @@ impl Caller {
         }
     }
 
+    /// Waits until the caller's token becomes invalid or its rights change. Never completes for the root token and for
+    /// unauthenticated callers.
+    pub async fn ended(&self) {
+        match self.ends() {
+            Some(ends) => ends.cancelled().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// The error for calls and streams that end because their token was revoked, has expired or has new rights.
     pub(super) fn end_error(&self) -> RequestError {
         match &self.0 {

@@ -221,6 +221,20 @@ impl Guard {
         }
     }
 
+    /// Authenticates the client of an HTTP request that does not pass an
+    /// [`AuthenticationCheck`](super::AuthenticationCheck). A long response must end with [`Caller::ended`].
+    ///
+    /// # Errors
+    /// If tokens are required and the request has no valid one. The error is counted and logged.
+    pub fn http_client<B>(&self, request: &http::Request<B>, peer: SocketAddr) -> Result<Caller, RequestError> {
+        let authorization = request.headers().get(http::header::AUTHORIZATION);
+        self.client(&Shown {
+            authorization: authorization.map(http::HeaderValue::as_bytes),
+            peer: Some(peer),
+            path: request.uri().path(),
+        })
+    }
+
     /// Authenticates the caller of a client request.
     pub(super) fn client(&self, shown: &Shown<'_>) -> Result<Caller, RequestError> {
         if !self.required {

@@ -106,6 +106,7 @@ pub(super) struct Material {
     clients: Arc<ServerConfig>,
     services: Arc<ServerConfig>,
     metrics: Arc<ServerConfig>,
+    console: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
     /// Last second in which the service's certificate is valid, in seconds since the Unix epoch.
     pub(super) not_after: Option<u64>,
@@ -140,6 +141,7 @@ impl Material {
             false => Arc::new(ServicesOnly::new(required, role.clone())),
         };
         Ok(Self {
+            console: server_config(&identity, clients.clone(), HTTP_1)?,
             clients: server_config(&identity, clients, HTTP_2)?,
             services: server_config(&identity, Some(services), HTTP_2)?,
             metrics: server_config(&identity, None, HTTP_1)?,
@@ -153,6 +155,7 @@ impl Material {
             Port::Clients => self.clients.clone(),
             Port::Services => self.services.clone(),
             Port::Metrics => self.metrics.clone(),
+            Port::Console => self.console.clone(),
         }
     }
 }

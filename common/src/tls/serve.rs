@@ -44,6 +44,8 @@ pub enum Port {
     Services,
     /// Metrics and health probes, without client certificates.
     Metrics,
+    /// The web console. It requires the same certificates as [`Port::Clients`], and uses HTTP/1.1.
+    Console,
 }
 
 /// Performs the TLS handshakes of a port.
@@ -58,13 +60,14 @@ impl Acceptor {
         Self { tls, port }
     }
 
+    /// Performs a handshake on a port that limits its connections itself. If the handshake fails, counts and logs the
+    /// reason and returns `None`.
+    pub async fn accept(&self, stream: TcpStream, peer: SocketAddr) -> Option<Connection> {
+        self.handshake(stream, peer, None).await
+    }
+
     /// Performs a handshake. If it fails, counts and logs the reason and returns `None`.
-    pub(crate) async fn handshake(
-        &self,
-        stream: TcpStream,
-        peer: SocketAddr,
-        place: Option<Place>,
-    ) -> Option<Connection> {
+    async fn handshake(&self, stream: TcpStream, peer: SocketAddr, place: Option<Place>) -> Option<Connection> {
         let acceptor = TlsAcceptor::from(self.tls.server(self.port));
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await {
             Ok(Ok(stream)) => {

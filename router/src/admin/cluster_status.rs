@@ -7,16 +7,24 @@ use fulcrum_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
 /// Merges the reports of all nodes. `only` restricts the groups to one keyspace.
-pub(super) fn status_response(
+pub(crate) fn status_response(
     view: &RoutingView,
     only: Option<&Keyspace>,
     answers: &BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>,
 ) -> v1::StatusResponse {
-    let nodes = view
-        .map
-        .nodes()
-        .iter()
-        .map(|(id, info)| node_line(*id, info, answers.get(id)));
+    let reports = || answers.values().flatten();
+    let nodes = view.map.nodes().iter().map(|(id, info)| v1::status_response::Node {
+        commit_waits: reports()
+            .filter_map(|report| report.commit_waits.get(&id.0))
+            .fold(0, |sum, waits| waits.saturating_add(sum)),
+        ..node_line(*id, info, answers.get(id))
+    });
+    let mut failovers: Vec<v1::Failover> = reports().flat_map(|report| &report.failovers).copied().collect();
+    failovers.retain(|failover| {
+        let group = view.map.groups().get(&GroupId(failover.group));
+        group.is_some_and(|group| only.is_none_or(|k| k.id == group.keyspace))
+    });
+    failovers.sort_by_key(|failover| failover.age_ms);
     let wanted = view
         .map
         .groups()
@@ -31,6 +39,7 @@ pub(super) fn status_response(
             .collect(),
         placement: None,
         metadata_rollback: String::new(),
+        failovers,
     }
 }
 
@@ -50,6 +59,8 @@ fn node_line(
             node.reachable = true;
             node.failover_pauses = status.failover_pauses;
             node.disk = status.disk;
+            node.disk_healthy = status.disk_healthy;
+            node.invalid_aborts = status.invalid_aborts;
             node.replicas = u32::try_from(status.replicas.len()).unwrap_or(u32::MAX);
             let led = status
                 .replicas
@@ -113,9 +124,11 @@ fn replica_line(
     replica: Option<&internal::node_status_response::Replica>,
     peer: Option<&internal::node_status_response::Peer>,
 ) -> v1::status_response::Replica {
+    let silent_ms = peer.map_or(0, |peer| peer.silent_ms);
     let Some(replica) = replica else {
         return v1::status_response::Replica {
             node: node.0,
+            silent_ms,
             ..Default::default()
         };
     };
@@ -132,5 +145,6 @@ fn replica_line(
         reachable: true,
         keys: replica.keys,
         data_bytes: replica.data_bytes,
+        silent_ms,
     }
 }

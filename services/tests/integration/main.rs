@@ -1,5 +1,6 @@
 //! Tests of the services as real processes. All tests share one binary, because each additional binary adds build time.
 
+mod console;
 mod encrypted;
 mod end_to_end;
 mod handshakes;

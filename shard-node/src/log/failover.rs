@@ -5,7 +5,7 @@
 
 use super::CoreStatus;
 use crate::event::FailoverPhases;
-use fulcrum_types::{Epoch, Mono, Role};
+use fulcrum_types::{Epoch, Mono, NodeId, Role};
 use std::time::Duration;
 
 /// Tracks the failover timing of one replica.
@@ -13,6 +13,8 @@ use std::time::Duration;
 pub(super) struct Failover {
     /// When the last message of the primary arrived.
     heard: Mono,
+    /// The primary that sent that message.
+    followed: Option<NodeId>,
     /// When this replica started its current campaign to become primary.
     campaigned: Option<Mono>,
     /// The last epoch for which this replica campaigned.
@@ -29,6 +31,7 @@ impl Failover {
     pub(super) fn new(now: Mono) -> Self {
         Self {
             heard: now,
+            followed: None,
             campaigned: None,
             proposed: Epoch::ZERO,
             epoch: Epoch::ZERO,
@@ -40,9 +43,15 @@ impl Failover {
     }
 
     /// Records a message from the primary. The message ends this replica's campaign.
-    pub(super) fn heard_primary(&mut self, now: Mono) {
+    pub(super) fn heard_primary(&mut self, primary: NodeId, now: Mono) {
         self.heard = now;
+        self.followed = Some(primary);
         self.campaigned = None;
+    }
+
+    /// Returns the primary that this replica last heard, and forgets it.
+    pub(super) fn take_followed(&mut self) -> Option<NodeId> {
+        self.followed.take()
     }
 
     /// Whether the last message from the primary is at most `within` old.

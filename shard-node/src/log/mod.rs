@@ -169,7 +169,7 @@ impl ReplicatedLog {
         if let Input::Resume { contacts } = &input
             && let Some(contact) = contacts.iter().find(|c| Some(c.from) == self.last_status.primary)
         {
-            self.failover.heard_primary(contact.received);
+            self.failover.heard_primary(contact.from, contact.received);
         }
         self.inputs.push_back(input);
     }
@@ -193,7 +193,7 @@ impl ReplicatedLog {
     pub(crate) fn receive(&mut self, now: Now, from: NodeId, message: Message) {
         let is_from_primary = matches!(message.body, Body::Append { .. } | Body::TakeOver { .. });
         if is_from_primary && self.last_status.primary == Some(from) {
-            self.failover.heard_primary(now.mono);
+            self.failover.heard_primary(from, now.mono);
         }
         if self.last_status.mode.is_voting() {
             self.contacts.note(from, message.header.data, now.mono);

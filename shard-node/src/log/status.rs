@@ -157,6 +157,7 @@ impl ReplicatedLog {
             io.observe(Observation::TookOver {
                 group,
                 epoch: new.epoch,
+                from: self.failover.take_followed(),
                 phases,
             });
         }

@@ -480,6 +480,7 @@ mod tests {
             Observation::TookOver {
                 group,
                 epoch: 2.into(),
+                from: None,
                 phases: FailoverPhases::default(),
             },
         ];

@@ -6,6 +6,7 @@ use crate::node::{GroupStatus, NodeStatus, TransactionsStatus};
 use crate::transport::Depth;
 use fulcrum_replication::Status;
 use fulcrum_types::{NodeId, Role};
+use prometheus::core::Collector;
 use prometheus::{IntCounterVec, IntGaugeVec};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,6 +108,19 @@ impl NodeMetrics {
         }
     }
 
+    /// How often a commit waited only for one peer, by peer.
+    pub(crate) fn commit_waits(&self) -> BTreeMap<NodeId, u64> {
+        let by_peer = totals(&self.commit_waits).into_iter();
+        by_peer
+            .filter_map(|(peer, total)| Some((NodeId(peer.strip_prefix('n')?.parse().ok()?), total)))
+            .collect()
+    }
+
+    /// Abort requests received for committed transactions, in all keyspaces.
+    pub(crate) fn invalid_aborts(&self) -> u64 {
+        totals(&self.invalid_aborts).iter().map(|(_, total)| total).sum()
+    }
+
     /// Updates the metrics of all queues.
     pub(crate) fn queues(&self, outstanding: usize, shed: Shed, links: impl Iterator<Item = (NodeId, Depth)>) {
         self.depth
@@ -159,6 +173,18 @@ fn waited_for(status: &Status) -> Option<NodeId> {
         .filter(|peer| peer.in_sync && peer.matched <= status.commit);
     let first = behind.next()?;
     behind.next().is_none().then_some(first.node)
+}
+
+/// Returns the series of a counter that has one label, each with the value of that label.
+fn totals(counter: &IntCounterVec) -> Vec<(String, u64)> {
+    let families = counter.collect();
+    let series = families.iter().flat_map(|family| family.get_metric());
+    series
+        .filter_map(|one| {
+            let label = one.get_label().first()?.value().to_owned();
+            Some((label, one.get_counter().get_value() as u64))
+        })
+        .collect()
 }
 
 /// Raises a counter to `to`, a running total that another component maintains.

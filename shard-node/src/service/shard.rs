@@ -7,7 +7,8 @@ use super::duplex::{Duplex, Outbox};
 use super::force::may_force;
 use super::{ServiceContext, bounded};
 use crate::event::Event;
-use crate::event_loop::Inquiry;
+use crate::event_loop::{Inquiry, NodeHealth};
+use crate::failover_history::PastFailover;
 use crate::inbox::Notice;
 use crate::node::{GroupStatus, NodeStatus};
 use fulcrum_common::wire::batch::{About, RequestBatch};
@@ -104,8 +105,9 @@ impl internal::shard_server::Shard for ShardService {
         &self,
         _: Request<internal::NodeStatusRequest>,
     ) -> Result<Response<internal::NodeStatusResponse>, Status> {
-        let (node, groups) = self.context.inquire(Inquiry::Status).await?;
-        Ok(Response::new(status_to_wire(node, groups)))
+        let status = self.context.inquire(Inquiry::Status);
+        let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
+        Ok(Response::new(status_to_wire(node, groups, &health)))
     }
 
     async fn group_times(
@@ -237,7 +239,10 @@ impl Outbox<internal::Response> {
     }
 }
 
-fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>) -> internal::NodeStatusResponse {
+fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>, health: &NodeHealth) -> internal::NodeStatusResponse {
+    let failovers = health.failovers.iter();
+    let failovers = failovers.map(|failover| failover_to_wire(failover, node.node, health.now));
+    let commit_waits = health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits));
     let working = groups.into_iter().map(replica_to_wire);
     let stopped = node
         .stopped
@@ -257,6 +262,24 @@ fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>) -> internal::NodeS
             free_bytes: disk.free,
             size_bytes: disk.size,
         }),
+        failovers: failovers.collect(),
+        disk_healthy: Some(health.disk_healthy),
+        invalid_aborts: health.invalid_aborts,
+        commit_waits: commit_waits.collect(),
+    }
+}
+
+fn failover_to_wire(failover: &PastFailover, node: NodeId, now: Mono) -> v1::Failover {
+    v1::Failover {
+        group: failover.group.0,
+        epoch: failover.epoch.0,
+        old_primary: failover.from.map_or(0, |from| from.0),
+        new_primary: node.0,
+        age_ms: millis(now.since(failover.at)),
+        detect_us: micros(failover.phases.detect),
+        fence_us: micros(failover.phases.fence),
+        catch_up_us: micros(failover.phases.catch_up),
+        first_acknowledgement_us: failover.first_acknowledgement.map(micros),
     }
 }
 
@@ -281,6 +304,7 @@ fn replica_to_wire(status: GroupStatus) -> internal::node_status_response::Repli
         keys: status.size.keys,
         data_bytes: status.size.bytes,
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
+        in_doubt_ms: millis(status.transactions.oldest),
     }
 }
 

@@ -12,9 +12,13 @@ use fulcrum_common::wire::internal::peer_server::Peer;
 use fulcrum_common::wire::internal::{LinkClosed, PeerBatch};
 use fulcrum_common::wire::trace;
 use fulcrum_types::{BootId, Index, NodeId};
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
+
+/// Maximum number of batches that a delayed link holds. At the limit, the receiver stops reading from the link.
+const DELAYED_BATCHES_MAX: usize = 4096;
 
 /// Receives messages from peers.
 pub(crate) struct PeerService {
@@ -79,6 +83,31 @@ impl PeerService {
         Ok((from, boot))
     }
 
+    /// Returns the next batch of a link. If the [`Network`] delays the link, batches wait in `delayed` until they are
+    /// due.
+    async fn next_batch(
+        &self,
+        from: NodeId,
+        batches: &mut Streaming<PeerBatch>,
+        delayed: &mut VecDeque<(Instant, PeerBatch)>,
+    ) -> Result<Option<PeerBatch>, Status> {
+        loop {
+            let received = match delayed.front().map(|(due, _)| *due) {
+                None => batches.message().await?,
+                Some(due) => tokio::select! {
+                    biased;
+                    () = tokio::time::sleep_until(due) => return Ok(delayed.pop_front().map(|(_, batch)| batch)),
+                    received = batches.message(), if delayed.len() < DELAYED_BATCHES_MAX => received?,
+                },
+            };
+            let Some(batch) = received else { return Ok(None) };
+            match self.network.delay(from, self.local.node) {
+                None if delayed.is_empty() => return Ok(Some(batch)),
+                delay => delayed.push_back((Instant::now() + delay.unwrap_or_default(), batch)),
+            }
+        }
+    }
+
     fn take_in(&self, from: NodeId, batch: PeerBatch) -> Result<(), Status> {
         let decoded = batch.messages.into_iter().map(|mut wire| {
             let traced = std::mem::take(&mut wire.traced).into_iter().filter_map(|entry| {
@@ -117,7 +146,8 @@ impl Peer for PeerService {
             tracing::warn!(%status, "rejected a link from a peer");
         })?;
         self.take_in(from, first)?;
-        while let Some(batch) = batches.message().await? {
+        let mut delayed = VecDeque::new();
+        while let Some(batch) = self.next_batch(from, &mut batches, &mut delayed).await? {
             let taken = self
                 .incarnations
                 .check(from, boot)

@@ -13,6 +13,7 @@
 //! `fulcrum_common::tls` checks the sender's certificate before the sender's first message.
 
 mod accept;
+mod late_votes;
 mod link;
 mod message;
 mod network;
@@ -28,8 +29,10 @@ use fulcrum_common::wire::internal::{PeerMessage, TracedEntry};
 use fulcrum_common::{ClusterId, ClusterMap};
 use fulcrum_replication::Message;
 use fulcrum_types::{BootId, GroupId, NodeId};
+use late_votes::LateVotes;
 use message::message_to_wire;
 use queue::Outgoing;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -59,6 +62,7 @@ pub(crate) struct Transport {
     dialer: Dialer,
     bound_bytes: usize,
     links: BTreeMap<NodeId, Link>,
+    late_votes: LateVotes,
 }
 
 impl Transport {
@@ -76,6 +80,7 @@ impl Transport {
             dialer,
             bound_bytes,
             links: BTreeMap::new(),
+            late_votes: LateVotes::default(),
         }
     }
 
@@ -84,6 +89,11 @@ impl Transport {
         if !self.network.connects(self.local.node, to) {
             return;
         }
+        let message = match self.network.delays_votes() {
+            true => self.late_votes.delay(to, group, message),
+            false => Some(Cow::Borrowed(message)),
+        };
+        let Some(message) = message else { return };
         let link = self.links.entry(to).or_insert_with(|| {
             let queue = Outgoing::new(self.bound_bytes);
             let task = link::run(
@@ -100,7 +110,7 @@ impl Transport {
         });
         link.queue.push(PeerMessage {
             traced,
-            ..message_to_wire(group, message)
+            ..message_to_wire(group, &message)
         });
     }
 

@@ -1,9 +1,13 @@
-//! Simulated network partitions between the nodes of one process, for tests and the demo.
+//! Simulated partitions, delays and pauses of the nodes of one process, for tests, the demo and the lab.
 
 use fulcrum_types::NodeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Interval at which a paused node checks whether it may continue.
+const PAUSE_CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// Controls which nodes can send messages to each other. Clones share their state, so one `Network` controls all nodes
 /// that hold a clone of it.
@@ -14,50 +18,108 @@ pub struct Network {
 
 #[derive(Debug, Default)]
 struct Inner {
-    any_partitioned: AtomicBool,
-    partitioned: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    /// Lets nodes skip the lock while there is no fault.
+    any_fault: AtomicBool,
+    faults: Mutex<NetworkFaults>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct NetworkFaults {
+    partitioned: BTreeSet<(NodeId, NodeId)>,
+    delays: BTreeMap<(NodeId, NodeId), Duration>,
+    paused: BTreeSet<NodeId>,
+    late_votes: bool,
 }
 
 impl Network {
-    /// Creates a network without partitions.
+    /// Creates a network without faults.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeSet<(NodeId, NodeId)>)) {
-        let mut partitioned = self.partitioned();
-        change(&mut partitioned);
-        self.inner
-            .any_partitioned
-            .store(!partitioned.is_empty(), Ordering::Release);
+    fn change<T>(&self, change: impl FnOnce(&mut NetworkFaults) -> T) {
+        let mut faults = self.faults();
+        change(&mut faults);
+        let any_fault = *faults != NetworkFaults::default();
+        self.inner.any_fault.store(any_fault, Ordering::Release);
     }
 
-    fn partitioned(&self) -> MutexGuard<'_, BTreeSet<(NodeId, NodeId)>> {
-        self.inner.partitioned.lock().unwrap_or_else(PoisonError::into_inner)
+    fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
+        self.inner.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn faults_if_any(&self) -> Option<MutexGuard<'_, NetworkFaults>> {
+        self.inner.any_fault.load(Ordering::Acquire).then(|| self.faults())
     }
 
     /// Drops all messages from `from` to `to`.
     pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
-        self.change(|partitioned| {
-            partitioned.insert((from, to));
-        });
+        self.change(|faults| faults.partitioned.insert((from, to)));
     }
 
     /// Drops all messages between two nodes, in both directions.
     pub fn partition_between(&self, a: NodeId, b: NodeId) {
-        self.change(|partitioned| partitioned.extend([(a, b), (b, a)]));
+        self.change(|faults| faults.partitioned.extend([(a, b), (b, a)]));
     }
 
-    /// Ends all partitions.
+    /// Delivers all messages from `from` to `to` after `delay`, in order. Ends a partition of this link.
+    pub fn delay_one_way(&self, from: NodeId, to: NodeId, delay: Duration) {
+        self.change(|faults| {
+            faults.partitioned.remove(&(from, to));
+            faults.delays.insert((from, to), delay);
+        });
+    }
+
+    /// Ends the partition and the delay of messages from `from` to `to`.
+    pub fn heal_one_way(&self, from: NodeId, to: NodeId) {
+        self.change(|faults| {
+            faults.partitioned.remove(&(from, to));
+            faults.delays.remove(&(from, to));
+        });
+    }
+
+    /// Stops or resumes the event loop of a node. The connections of a paused node stay open.
+    pub fn set_paused(&self, node: NodeId, paused: bool) {
+        self.change(|faults| match paused {
+            true => faults.paused.insert(node),
+            false => faults.paused.remove(&node),
+        });
+    }
+
+    /// Starts or stops delaying each request for a vote until its election is over. No `raft` or `paxos` group can
+    /// elect a primary meanwhile.
+    pub fn delay_votes(&self, delayed: bool) {
+        self.change(|faults| faults.late_votes = delayed);
+    }
+
+    /// Ends all partitions, delays and pauses.
     pub fn heal(&self) {
-        self.change(BTreeSet::clear);
+        self.change(std::mem::take);
     }
 
     /// Whether messages from `from` reach `to`.
     #[must_use]
     pub fn connects(&self, from: NodeId, to: NodeId) -> bool {
-        !self.inner.any_partitioned.load(Ordering::Acquire) || !self.partitioned().contains(&(from, to))
+        self.faults_if_any()
+            .is_none_or(|faults| !faults.partitioned.contains(&(from, to)))
+    }
+
+    /// The delay of messages from `from` to `to`, if they have one.
+    pub(crate) fn delay(&self, from: NodeId, to: NodeId) -> Option<Duration> {
+        self.faults_if_any()?.delays.get(&(from, to)).copied()
+    }
+
+    /// Whether requests for votes are delayed.
+    pub(crate) fn delays_votes(&self) -> bool {
+        self.faults_if_any().is_some_and(|faults| faults.late_votes)
+    }
+
+    /// Waits while the node is paused.
+    pub(crate) async fn resumed(&self, node: NodeId) {
+        while self.faults_if_any().is_some_and(|faults| faults.paused.contains(&node)) {
+            tokio::time::sleep(PAUSE_CHECK_EVERY).await;
+        }
     }
 }
 

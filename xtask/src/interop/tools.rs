@@ -3,13 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 
 use crate::deploy::python::{self, Python};
-use crate::process::{self, on_path, succeeds};
+use crate::npm;
 use crate::workspace::root;
-
-const NODE_NEEDED: &str = "install Node.js 20 or newer and npm, then run this command again";
 
 /// A tool that a part of the interop tests needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +40,7 @@ impl Tools {
             }
         }
         if wanted(Tool::Node)
-            && let Some(missing) = ensure_node(&tools.node_folder)?
+            && let Some(missing) = npm::ensure(&root().join("tests/interop/node"), &tools.node_folder)?
         {
             return Ok(Err(missing));
         }
@@ -77,13 +75,7 @@ impl Tools {
 
     /// A command that runs the tests of a folder with Node's test runner. It writes the results to `results`.
     pub(super) fn node_tests(&self, tests: &Path, results: &Path) -> Result<Command> {
-        let entries = std::fs::read_dir(tests).with_context(|| format!("cannot list {}", tests.display()))?;
-        let mut files: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
-        files.retain(|path| path.to_string_lossy().ends_with(".test.js"));
-        files.sort();
-        if files.is_empty() {
-            bail!("{} contains no tests", tests.display());
-        }
+        let files = npm::test_files(tests)?;
         let reporter = root().join("tests/interop/node/reporter.js");
         let mut command = Command::new("node");
         command
@@ -112,39 +104,4 @@ impl Tools {
     fn bin(&self) -> PathBuf {
         self.node_folder.join("node_modules/.bin")
     }
-}
-
-/// Installs the packages of the lock file, unless they are installed. Returns an error message if Node or npm cannot be
-/// used.
-fn ensure_node(folder: &Path) -> Result<Option<String>> {
-    let (Some(node), Some(npm)) = (on_path("node"), on_path("npm")) else {
-        return Ok(Some(format!("`node` or `npm` is not on the path; {NODE_NEEDED}")));
-    };
-    let new_enough = "process.exit(parseInt(process.versions.node, 10) < 20 ? 1 : 0)";
-    if process::run(Command::new(&node).args(["-e", new_enough]))? != 0 {
-        return Ok(Some(format!("{} is too old; {NODE_NEEDED}", node.display())));
-    }
-    let pinned = root().join("tests/interop/node");
-    let (lock, installed) = (pinned.join("package-lock.json"), folder.join("installed.json"));
-    let wanted = std::fs::read_to_string(&lock).with_context(|| format!("cannot read {}", lock.display()))?;
-    if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
-        return Ok(None);
-    }
-    println!("npm installs into {}", folder.join("node_modules").display());
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    for name in ["package.json", "package-lock.json"] {
-        std::fs::copy(pinned.join(name), folder.join(name)).with_context(|| format!("cannot copy {name}"))?;
-    }
-    let mut install = Command::new(npm);
-    // Skip the packages' install scripts, because the packages work without them.
-    install.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]);
-    if let Err(error) = succeeds(install.current_dir(folder)) {
-        let reason = format!(
-            "npm cannot install the packages in {} ({error:#}): check the connection to its registry",
-            lock.display()
-        );
-        return Ok(Some(reason));
-    }
-    std::fs::write(&installed, wanted).with_context(|| format!("cannot write {}", installed.display()))?;
-    Ok(None)
 }

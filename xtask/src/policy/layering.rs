@@ -1,4 +1,4 @@
-//! Checks the dependencies between workspace crates, and checks that the pure crates stay pure.
+//! Checks the dependencies between workspace crates, that pure crates stay pure, and that no service has the lab.
 //!
 //! A crate is pure if the results of its functions depend only on their arguments. None of its normal dependencies,
 //! direct or transitive, may bring in a runtime, a transport, a clock, randomness or I/O. Manifests do not list the
@@ -73,8 +73,21 @@ const LAYERS: [(&str, &[&str]); 10] = [
     ),
 ];
 
+/// The crate with the controls that break a cluster.
+const LAB: &str = "fulcrum-lab";
+
+/// The crates of production processes. They may not depend on [`LAB`], directly or through other crates.
+const PRODUCTION: [&str; 5] = [
+    "fulcrum-services",
+    "fulcrum-router",
+    "fulcrum-console",
+    "fulcrum-coordinator",
+    "fulcrum-shard-node",
+];
+
 pub(super) fn check(metadata: &Metadata) -> Result<Vec<String>> {
     let mut found = layers(metadata);
+    found.extend(lab_in_production(metadata));
     let mut lints = Vec::new();
     for name in PURE {
         let package = metadata.members().find(|package| package.name == name);
@@ -123,7 +136,30 @@ fn layers(metadata: &Metadata) -> Vec<String> {
     found
 }
 
+fn lab_in_production(metadata: &Metadata) -> Vec<String> {
+    let production = metadata
+        .members()
+        .filter(|member| PRODUCTION.contains(&member.name.as_str()));
+    let dependencies = production.flat_map(|member| all_dependencies(metadata, member));
+    dependencies
+        .filter(|(name, _)| *name == LAB)
+        .map(|(_, path)| format!("a production service may not contain the controls of the lab ({path})"))
+        .collect()
+}
+
 fn impure_dependencies(metadata: &Metadata, package: &Package) -> Vec<String> {
+    let is_impure =
+        |name: &str| IMPURE_CRATES.contains(&name) || name.starts_with("tonic-") || name.starts_with("tokio-");
+    let pure = &package.name;
+    all_dependencies(metadata, package)
+        .into_iter()
+        .filter(|(name, _)| is_impure(name))
+        .map(|(name, path)| format!("{pure} is a pure crate and may not depend on {name} ({path})"))
+        .collect()
+}
+
+/// The names of the direct and transitive normal dependencies of a package, sorted, each with a path that leads to it.
+fn all_dependencies<'a>(metadata: &'a Metadata, package: &'a Package) -> Vec<(&'a str, String)> {
     let names: BTreeMap<&str, &str> = metadata
         .packages
         .iter()
@@ -139,12 +175,7 @@ fn impure_dependencies(metadata: &Metadata, package: &Package) -> Vec<String> {
             }
             let name = names.get(dependency).copied().unwrap_or(dependency);
             let path = format!("{path} -> {name}");
-            if IMPURE_CRATES.contains(&name) || name.starts_with("tonic-") || name.starts_with("tokio-") {
-                found.push(format!(
-                    "{} is a pure crate and may not depend on {name} ({path})",
-                    package.name
-                ));
-            }
+            found.push((name, path.clone()));
             waiting.push((dependency, path));
         }
     }
@@ -192,6 +223,23 @@ mod tests {
             found,
             ["fulcrum-client may not depend on fulcrum-router: see LAYERS in xtask/src/policy/layering.rs"]
         );
+    }
+
+    #[test]
+    fn finds_the_lab_in_a_production_service_but_allows_it_in_the_command_line() {
+        let packages = ["fulcrum-services", "fulcrum-cli", LAB].map(|name| package(name, None, None));
+        let found = |kind| {
+            let edges = [("fulcrum-cli", LAB, None), ("fulcrum-services", "fulcrum-cli", kind)];
+            lab_in_production(&tree(packages.to_vec(), &edges))
+        };
+        let path = "fulcrum-services -> fulcrum-cli -> fulcrum-lab";
+        assert_eq!(
+            found(None),
+            [format!(
+                "a production service may not contain the controls of the lab ({path})"
+            )]
+        );
+        assert_eq!(found(Some("dev")), [""; 0]);
     }
 
     #[test]

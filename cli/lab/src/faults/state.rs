@@ -1,0 +1,184 @@
+//! The faults that are in effect, their labels, and the history of the labels for the console's time line.
+
+use fulcrum_types::NodeId;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The history keeps an ended fault for 10 minutes, as long as the console's time line.
+const KEEP_MS: u64 = 600_000;
+/// The history drops its oldest ended faults above this length.
+const SPANS_MAX: usize = 64;
+/// More single links than this share one label.
+const LINK_LABELS_MAX: usize = 2;
+
+/// State of the link from one node to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Link {
+    /// Messages arrive at once.
+    Open,
+    /// Messages are dropped.
+    Cut,
+    /// Messages arrive after this delay, in order.
+    Slow(Duration),
+}
+
+/// The faults that are in effect.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FaultState {
+    pub(crate) killed: BTreeSet<NodeId>,
+    pub(crate) paused: BTreeSet<NodeId>,
+    /// The links that are not open, by sender and receiver.
+    pub(crate) links: BTreeMap<(NodeId, NodeId), Link>,
+    /// Offsets of wall clocks, in seconds.
+    pub(crate) clocks: BTreeMap<NodeId, i64>,
+    pub(crate) metadata_stopped: bool,
+    pub(crate) late_votes: bool,
+    /// The nodes that cannot reach the metadata store.
+    pub(crate) without_metadata: BTreeSet<NodeId>,
+}
+
+/// Every link between `nodes`, as sender and receiver.
+pub(crate) fn all_links(nodes: &[NodeId]) -> Vec<(NodeId, NodeId)> {
+    let pairs = nodes.iter().flat_map(|from| nodes.iter().map(|to| (*from, *to)));
+    pairs.filter(|(from, to)| from != to).collect()
+}
+
+impl FaultState {
+    /// Describes each fault in a few words. Links with the same fault share a label if possible.
+    pub(crate) fn labels(&self, nodes: &[NodeId]) -> Vec<String> {
+        let mut labels = Vec::new();
+        labels.extend(self.killed.iter().map(|node| format!("{node} killed")));
+        labels.extend(self.paused.iter().map(|node| format!("{node} paused")));
+        for link in self.links.values().collect::<BTreeSet<_>>() {
+            labels.extend(self.link_labels(*link, nodes));
+        }
+        for node in &self.without_metadata {
+            if !labels.contains(&format!("{node} cut off")) {
+                labels.push(format!("{node} without metadata store"));
+            }
+        }
+        for (node, seconds) in self.clocks.iter().filter(|(_, seconds)| **seconds != 0) {
+            labels.push(match seconds % 3600 {
+                0 => format!("clock of {node} {:+} h", seconds / 3600),
+                _ => format!("clock of {node} {seconds:+} s"),
+            });
+        }
+        labels.extend(self.late_votes.then(|| "votes delayed".to_owned()));
+        labels.extend(self.metadata_stopped.then(|| "metadata store down".to_owned()));
+        labels
+    }
+
+    fn link_labels(&self, link: Link, nodes: &[NodeId]) -> Vec<String> {
+        let effect = match link {
+            Link::Slow(delay) => format!("+{} ms", delay.as_millis()),
+            Link::Open | Link::Cut => "cut".to_owned(),
+        };
+        let has = |from: NodeId, to: NodeId| from == to || self.links.get(&(from, to)) == Some(&link);
+        let mut single = all_links(nodes);
+        if single.iter().all(|(from, to)| has(*from, *to)) {
+            return vec![format!("all links {effect}")];
+        }
+        single.retain(|(from, to)| has(*from, *to));
+        let mut labels = Vec::new();
+        for &node in nodes {
+            let outgoing = nodes.iter().all(|other| has(node, *other));
+            let incoming = nodes.iter().all(|other| has(*other, node));
+            labels.push(match (outgoing, incoming) {
+                (true, true) if link == Link::Cut => format!("{node} cut off"),
+                (true, true) => format!("links of {node} {effect}"),
+                (true, false) => format!("links from {node} {effect}"),
+                (false, true) => format!("links to {node} {effect}"),
+                (false, false) => continue,
+            });
+            single.retain(|(from, to)| !(outgoing && *from == node || incoming && *to == node));
+        }
+        single.retain(|(from, to)| from < to || !has(*to, *from));
+        if single.len() > LINK_LABELS_MAX {
+            labels.push(format!("{} links {effect}", single.len()));
+            return labels;
+        }
+        labels.extend(single.into_iter().map(|(from, to)| match has(to, from) {
+            true => format!("link between {from} and {to} {effect}"),
+            false => format!("link from {from} to {to} {effect}"),
+        }));
+        labels
+    }
+}
+
+/// A fault and the time during which it was in effect, in milliseconds since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct FaultSpan {
+    label: String,
+    from_ms: u64,
+    to_ms: Option<u64>,
+}
+
+/// The current and the recent faults, oldest first.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct FaultHistory(Vec<FaultSpan>);
+
+impl FaultHistory {
+    /// Records that exactly the faults with these labels are in effect from `now_ms` on.
+    pub(crate) fn update(&mut self, mut labels: Vec<String>, now_ms: u64) {
+        for span in self.0.iter_mut().filter(|span| span.to_ms.is_none()) {
+            match labels.iter().position(|label| *label == span.label) {
+                Some(continuing) => drop(labels.remove(continuing)),
+                None => span.to_ms = Some(now_ms),
+            }
+        }
+        self.0.extend(labels.into_iter().map(|label| FaultSpan {
+            label,
+            from_ms: now_ms,
+            to_ms: None,
+        }));
+        let mut excess = self.0.len().saturating_sub(SPANS_MAX);
+        self.0.retain(|span| {
+            let dropped = span.to_ms.is_some_and(|to_ms| excess > 0 || to_ms + KEEP_MS < now_ms);
+            excess = excess.saturating_sub(dropped.into());
+            !dropped
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn labels(links: &[(u64, u64)], link: Link) -> Vec<String> {
+        let links = links.iter().map(|(from, to)| ((NodeId(*from), NodeId(*to)), link));
+        let state = FaultState {
+            links: links.collect(),
+            ..FaultState::default()
+        };
+        state.labels(&[1, 2, 3].map(NodeId))
+    }
+
+    #[test]
+    fn links_with_the_same_fault_share_a_label() {
+        let slow = Link::Slow(Duration::from_millis(40));
+        assert_eq!(labels(&[(2, 1)], Link::Cut), ["link from n2 to n1 cut"]);
+        assert_eq!(labels(&[(2, 1), (1, 2)], slow), ["link between n1 and n2 +40 ms"]);
+        assert_eq!(labels(&[(1, 3), (2, 3)], slow), ["links to n3 +40 ms"]);
+        assert_eq!(labels(&[(1, 2), (1, 3), (2, 1), (3, 1)], Link::Cut), ["n1 cut off"]);
+        assert_eq!(labels(&[(1, 2), (2, 3), (3, 1)], Link::Cut), ["3 links cut"]);
+    }
+
+    #[test]
+    fn the_history_is_bounded_but_keeps_faults_that_are_in_effect() {
+        let mut history = FaultHistory::default();
+        for now_ms in 0..200 {
+            history.update(vec!["lasting".to_owned(), format!("fault {now_ms}")], now_ms);
+        }
+        assert_eq!(history.0.len(), SPANS_MAX);
+        assert_eq!(history.0[SPANS_MAX - 2].to_ms, Some(199));
+        history.update(vec!["lasting".to_owned()], 200);
+        history.update(vec!["lasting".to_owned()], 201 + KEEP_MS);
+        let lasting = FaultSpan {
+            label: "lasting".to_owned(),
+            from_ms: 0,
+            to_ms: None,
+        };
+        assert_eq!(history.0, [lasting]);
+    }
+}

@@ -1,0 +1,68 @@
+//! `failover-without-etcd`: voting groups elect a primary while the metadata store is down, and the other groups wait.
+
+use super::stage::{Failure, Stage};
+use super::words::span;
+use super::{Chapter, Scenario};
+use fulcrum_types::Role;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "failover-without-etcd",
+    title: "Failover without etcd",
+    chapter: Chapter::Replication,
+    concept: "Consensus",
+    text: "Every failover needs consensus on the next primary. The replicas of raft and paxos reach it themselves, by \
+           the votes of a majority. sync and async leave it to the metadata store, which is etcd in production.",
+    steps: &[
+        "Select a node that leads a group of each mode",
+        "Stop the metadata store, and kill the node",
+        "Keep trying to write to orders (sync) and feed (async)",
+        "Start the metadata store again",
+        "Restart the node",
+    ],
+    expected: "raft and paxos accept writes again while the store is down. sync and async wait until it is back.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// How long the store stays down after the voting groups have recovered. It is longer than a failover.
+const OUTAGE_CONTINUES: Duration = Duration::from_secs(2);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let roles = ["orders", "feed", "ledger", "stock"].map(|keyspace| (keyspace, Role::Primary));
+    let (node, [orders, feed, ledger, stock]) = stage.arrange(roles).await?;
+
+    stage.next_step();
+    stage.lab.set_metadata(false);
+    let killed = Instant::now();
+    stage.lab.kill(node).await;
+    let (raft, paxos) = tokio::try_join!(
+        ledger.lossless_failover(stage, killed, "1"),
+        stock.lossless_failover(stage, killed, "1"),
+    )?;
+
+    stage.next_step();
+    tokio::try_join!(
+        orders.stays_without_primary(OUTAGE_CONTINUES),
+        feed.stays_without_primary(OUTAGE_CONTINUES),
+    )?;
+    let outage = span(killed.elapsed());
+    stage.note(format!("{orders} and {feed} have had no primary for {outage}"));
+
+    stage.next_step();
+    stage.lab.set_metadata(true);
+    let (sync, (receipt, took)) =
+        tokio::try_join!(orders.lossless_failover(stage, killed, "1"), feed.failover(killed))?;
+    feed.note_failover(stage, &receipt, took);
+    stage.linger().await;
+
+    stage.next_step();
+    stage.recover().await?;
+    let [raft, paxos, sync, took] = [raft, paxos, sync, took].map(span);
+    Ok(format!(
+        "The store was down for {outage}. raft accepted writes after {raft} and paxos after {paxos}. sync needed \
+         {sync} and async {took}."
+    ))
+}

@@ -1,0 +1,156 @@
+//! `lose-a-write`: an `async` failover loses acknowledged writes, and a loss certificate lists them.
+
+use super::stage::{Failure, Stage, Wait};
+use super::target::Target;
+use super::words::{self, list};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_client::{Certificate, GroupStatus};
+use fulcrum_types::{Mode, NodeId, Role};
+use futures::future::try_join_all;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "lose-a-write",
+    title: "Lose a write",
+    chapter: Chapter::Replication,
+    concept: "Replication",
+    text: "A primary dies while its last writes have not reached any backup. A sync keyspace has not acknowledged them \
+           yet, so it loses nothing. An async keyspace has, and the new primary never saw them.",
+    steps: &[
+        "Select a node that leads groups of orders (sync) and feed (async)",
+        "Cut its outgoing links, write to both, and kill it 60 ms later",
+        "Wait for new primaries",
+        "Restart the node, and read back every acknowledged write",
+    ],
+    expected: "orders loses no acknowledged write. feed loses at least 1, and its loss certificates list each of them.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// Minimum time between cutting the links and killing the node.
+const KILL_AFTER: Duration = Duration::from_millis(60);
+/// Number of writes that the script sends to `feed` after it has cut the links.
+const LAST_WRITES: usize = 3;
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let roles = [("orders", Role::Primary), ("feed", Role::Primary)];
+    let (node, [orders, feed]) = stage.arrange(roles).await?;
+    let before = stage.lab.status().await?.groups;
+
+    stage.next_step();
+    let cut = Instant::now();
+    let last_writes = write_and_kill(stage, node, &orders, &feed).await?;
+
+    stage.next_step();
+    let (_, (receipt, took)) = tokio::try_join!(orders.lossless_failover(stage, cut, "1"), feed.failover(cut))?;
+    feed.note_failover(stage, &receipt, took);
+    stage.linger().await;
+
+    stage.next_step();
+    stage.recover().await?;
+    let (orders_total, orders_lost) = read_back(stage, &orders, Mode::Sync, Vec::new()).await?;
+    if !orders_lost.is_empty() {
+        let keys = list(&orders_lost);
+        return Err(Failure::broken(format!("orders lost acknowledged writes: {keys}")));
+    }
+    let (feed_total, feed_lost) = read_back(stage, &feed, Mode::Async, last_writes).await?;
+    if feed_lost.is_empty() {
+        return Err(Failure::not_shown("feed lost no acknowledged write"));
+    }
+    let certified = certified_keys(stage, &before).await?;
+    if let Some(key) = feed_lost.iter().find(|key| !certified.contains(*key)) {
+        return Err(Failure::broken(format!(
+            "feed lost {key}, and no loss certificate lists it"
+        )));
+    }
+    Ok(format!(
+        "orders lost 0 of {orders_total} acknowledged writes. feed lost {} of {feed_total}, and a loss certificate \
+         lists each of them.",
+        feed_lost.len()
+    ))
+}
+
+/// Returns the keys that `feed` acknowledged although no backup could receive them.
+async fn write_and_kill(
+    stage: &Stage<'_>,
+    node: NodeId,
+    orders: &Target,
+    feed: &Target,
+) -> Result<Vec<String>, Failure> {
+    let keys: Vec<String> = (0..LAST_WRITES).map(|_| feed.new_key()).collect();
+    let order = orders.new_key();
+    stage.lab.set_links(stage.lab.links_from(node), Link::Cut);
+    let write_feed_and_kill = async {
+        let writes = try_join_all(keys.iter().map(|key| feed.write_at(node, key, "1")));
+        let (receipts, ()) = tokio::join!(writes, sleep(KILL_AFTER));
+        stage.lab.kill(node).await;
+        receipts
+    };
+    let (order_response, receipts) = tokio::join!(orders.write_at(node, &order, "1"), write_feed_and_kill);
+    stage.lab.set_links(stage.lab.links_from(node), Link::Open);
+    for (key, receipt) in keys.iter().zip(receipts?) {
+        stage.note(format!("feed acknowledges {key} ({})", words::written(&receipt)));
+    }
+    let Err(error) = order_response else {
+        return Err(Failure::broken(format!(
+            "orders acknowledged {order}, which no backup received"
+        )));
+    };
+    stage.note(format!(
+        "orders does not acknowledge {order}: the client gets {}",
+        error.code()
+    ));
+    Ok(keys)
+}
+
+/// Reads the keys that the script and the workload have written during this run. Returns their number, and those that
+/// have no value.
+async fn read_back(
+    stage: &Stage<'_>,
+    target: &Target,
+    mode: Mode,
+    mut keys: Vec<String>,
+) -> Result<(usize, Vec<String>), Failure> {
+    let samples = stage.lab.samples(stage.began).into_iter();
+    let acknowledged =
+        samples.filter(|sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some());
+    keys.extend(acknowledged.map(|sample| sample.key));
+    keys.push(target.key.clone());
+    let missing = stage.lab.missing(&target.keyspace, &keys).await?;
+    let (keyspace, lost, total) = (&target.keyspace, missing.len(), keys.len());
+    stage.note(format!("{keyspace}: {lost} of {total} acknowledged writes are missing"));
+    Ok((total, missing))
+}
+
+/// Waits until the loss certificates of the failovers since `before` are complete. Returns the keys that they list as
+/// acknowledged.
+async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTreeSet<String>, Failure> {
+    let is_new = |certificate: &Certificate| {
+        let mut groups = before.iter().filter(|group| group.keyspace == "feed");
+        groups.any(|group| group.id == certificate.group && group.epoch < certificate.new_epoch)
+    };
+    let wait = Wait::new("complete loss certificates");
+    let certificates = loop {
+        let mut report = stage.lab.client().admin().failover_report(None, true).await?;
+        report.certificates.retain(is_new);
+        if report.unreachable.is_empty() && report.certificates.iter().all(|one| one.extent_known) {
+            break report.certificates;
+        }
+        wait.pause().await?;
+    };
+    for one in &certificates {
+        stage.note(format!(
+            "loss certificate of {}, epoch {} to {}: {} lost that may have been acknowledged",
+            one.group, one.old_epoch.0, one.new_epoch.0, one.acknowledged_lost
+        ));
+    }
+    let entries = certificates.iter().flat_map(|certificate| &certificate.entries);
+    let writes = entries
+        .filter(|entry| entry.acknowledged)
+        .flat_map(|entry| &entry.writes);
+    Ok(writes.map(|write| String::from_utf8_lossy(&write.key).into()).collect())
+}

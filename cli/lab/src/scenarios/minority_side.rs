@@ -1,0 +1,147 @@
+//! `minority-side`: an isolated node gives up writes and linearizable reads, and keeps serving eventual reads.
+
+use super::stage::{Failure, Stage};
+use super::target::Target;
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use fulcrum_types::{Level, NodeId, Role};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "minority-side",
+    title: "The minority side",
+    chapter: Chapter::Cap,
+    concept: "CAP",
+    text: "One node is cut off and cannot prove that it still leads. It gives up availability for writes and \
+           linearizable reads, while the other side elects new primaries. It still serves eventual reads, and the \
+           staleness bound in their receipts grows.",
+    steps: &[
+        "Select a node that leads groups of orders (sync) and feed (async)",
+        "Cut all its links and its metadata store, and write on both sides",
+        "Change a key on the majority side, and read it at the isolated node",
+        "Read twice from a group in which the isolated node is a backup",
+        "Heal the network",
+    ],
+    expected: "The isolated node acknowledges nothing after its lease of 1 s, and serves only eventual reads. The \
+               other side accepts writes after about 1.3 s.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// The default lease of a primary.
+const LEASE: Duration = Duration::from_secs(1);
+/// Deadline of a write at the isolated node. It is longer than the lease and than a failover.
+const WRITE_WITHIN: Duration = Duration::from_secs(2);
+/// Pause between two writes at the isolated node.
+const WRITE_EVERY: Duration = Duration::from_millis(50);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let roles = [
+        ("orders", Role::Primary),
+        ("feed", Role::Primary),
+        ("ledger", Role::Backup),
+    ];
+    let (node, [orders, feed, ledger]) = stage.arrange(roles).await?;
+    ledger.replicated_to(node).await?;
+
+    stage.next_step();
+    stage.lab.isolate(node);
+    let cut = Instant::now();
+    let majority = async {
+        let (receipt, took) = orders.failover(cut).await?;
+        orders.note_failover(stage, &receipt, took);
+        Ok((receipt.replica, took))
+    };
+    let ((new_primary, took), (), ()) = tokio::try_join!(
+        majority,
+        write_while_isolated(stage, &orders, cut, Duration::ZERO),
+        write_while_isolated(stage, &feed, cut, LEASE),
+    )?;
+
+    stage.next_step();
+    let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
+    let (key, receipt) = (&orders.key, words::written(&receipt));
+    stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
+    stage.note(words::read(&orders.read_at(node, Level::Eventual, None).await?));
+    match orders.read_at(node, Level::Linearizable, None).await {
+        Ok(got) => {
+            return Err(Failure::broken(format!(
+                "while {node} is isolated, a {}",
+                words::read(&got)
+            )));
+        }
+        Err(error) => stage.note(format!(
+            "linearizable read at {node} fails with {}",
+            words::refused(&error)
+        )),
+    }
+
+    stage.next_step();
+    let first = staleness(stage, &ledger, node).await?;
+    sleep(Duration::from_secs(1)).await;
+    let second = staleness(stage, &ledger, node).await?;
+    if second <= first {
+        return Err(Failure::broken(format!(
+            "the staleness bound of the isolated {node} did not grow"
+        )));
+    }
+
+    stage.next_step();
+    stage.recover().await?;
+    Ok(format!(
+        "{node} acknowledged nothing after its lease and refused a linearizable read. Its staleness bound grew from {} \
+         to {}. The other side accepted writes after {}.",
+        span(first),
+        span(second),
+        span(took)
+    ))
+}
+
+/// Writes at the isolated primary until a write after the end of its lease has failed. The mode must not acknowledge a
+/// write that is sent more than `allowed` after the cut.
+async fn write_while_isolated(
+    stage: &Stage<'_>,
+    target: &Target,
+    cut: Instant,
+    allowed: Duration,
+) -> Result<(), Failure> {
+    let (node, key) = (target.primary, target.new_key());
+    let mut last = None;
+    let error = loop {
+        let sent = cut.elapsed();
+        match stage
+            .lab
+            .write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN)
+            .await
+        {
+            Ok(_) if sent >= allowed => {
+                let sent = span(sent);
+                return Err(Failure::broken(format!(
+                    "{node} acknowledged a write to {target} {sent} after the cut"
+                )));
+            }
+            Ok(_) => last = Some(sent),
+            Err(error) if sent >= allowed => break error,
+            Err(_) => {}
+        }
+        sleep(WRITE_EVERY).await;
+    };
+    let acknowledged = match last {
+        Some(last) => format!("writes for {} under its lease, which the failover loses", span(last)),
+        None => "no write".to_owned(),
+    };
+    let code = error.code();
+    stage.note(format!(
+        "{target}: {node} acknowledges {acknowledged}; then the client gets {code}"
+    ));
+    Ok(())
+}
+
+async fn staleness(stage: &Stage<'_>, target: &Target, node: NodeId) -> Result<Duration, Failure> {
+    let got = target.read_at(node, Level::Eventual, None).await?;
+    stage.note(format!("{target}: {}", words::read(&got)));
+    let bound = got.receipt.staleness;
+    bound.ok_or_else(|| Failure::not_shown(format!("{node} proves no staleness bound for {target}")))
+}

@@ -1,0 +1,84 @@
+//! `own-write`: an eventual read misses the client's own write, and a session read does not.
+
+use super::stage::{Failure, Stage, Wait};
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_client::Session;
+use fulcrum_types::{Level, Role};
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "own-write",
+    title: "Read your own write",
+    chapter: Chapter::TimeAndOrder,
+    concept: "Sessions",
+    text: "An eventual read may miss the write that the same client just made. A session token is a logical clock: it \
+           names the log index that a replica needs before it answers.",
+    steps: &[
+        "Delay the link to a backup of feed (async) by 300 ms",
+        "Write a key, and read it from that backup at the level eventual",
+        "Read it from the same backup with the session token",
+        "Heal the network",
+    ],
+    expected: "The eventual read returns the old value. The session read returns the new one.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+const DELAY: Duration = Duration::from_millis(300);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
+    feed.replicated_to(backup).await?;
+    stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
+
+    stage.next_step();
+    let stale = feed.stale_read(backup, Level::Eventual, 1, Duration::ZERO).await?;
+    let (new, receipt) = &stale.written;
+    stage.note(format!(
+        "the client sets {} to {new} ({})",
+        feed.key,
+        words::written(receipt)
+    ));
+    stage.note(words::read(&stale.got));
+
+    stage.next_step();
+    let session = Session::new();
+    session.observe(receipt);
+    stage.note(format!(
+        "the token names index {} of {}",
+        receipt.index.0, receipt.group
+    ));
+    let (asked, wait) = (Instant::now(), Wait::new(format!("a session read at {backup}")));
+    let mut response = feed.read_at(backup, Level::Session, Some(&session)).await;
+    if let Err(error) = &response {
+        let code = error.code();
+        stage.note(format!(
+            "{backup} lacks that index and answers {code}; a router would now ask the primary"
+        ));
+    }
+    while response.is_err() {
+        wait.pause().await?;
+        response = feed.read_at(backup, Level::Session, Some(&session)).await;
+    }
+    let (got, took) = (response?, span(asked.elapsed()));
+    if words::value(&got) != new.to_string() {
+        return Err(Failure::broken(format!(
+            "after the client wrote {new}, its {}",
+            words::read(&got)
+        )));
+    }
+    stage.note(format!("{took} later, a {}", words::read(&got)));
+    stage.linger().await;
+
+    stage.next_step();
+    stage.recover().await?;
+    let old = words::value(&stale.got);
+    Ok(format!(
+        "The client wrote {new}. The eventual read returned the old value {old}. The session read at the same backup \
+         returned {new} after {took}."
+    ))
+}

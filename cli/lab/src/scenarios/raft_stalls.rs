@@ -1,0 +1,88 @@
+//! `raft-stalls`: under partial connectivity, `raft` elects no primary and `paxos` does.
+//!
+//! The effect needs five replicas. With three, the two survivors form the only majority, and either can lead it.
+
+use super::stage::{Failure, Stage};
+use super::words::{self, list, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_client::KeyspaceSpec;
+use fulcrum_types::{Mode, Role};
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "raft-stalls",
+    title: "Raft stalls, Paxos continues",
+    chapter: Chapter::SystemModels,
+    concept: "Partial connectivity",
+    text: "Links can fail one by one, so a network need not split into two clean sides. Here only one node reaches all \
+           others, and it lacks the last write. raft never elects a replica that is behind, while paxos elects it and \
+           lets it fetch the write.",
+    steps: &[
+        "Create a raft and a paxos group with 5 replicas each",
+        "Cut one backup off from the primary, and write to both groups",
+        "Kill the primary, and cut all links except those of that backup",
+        "Open the links again",
+        "Restart the node, and drop both groups",
+    ],
+    expected: "paxos accepts writes during the fault, and raft only after it. Both keep the last write.",
+    nodes: 5,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// The keyspaces that the script creates. [`Stage::recover`] drops them.
+pub(super) const KEYSPACES: [(&str, Mode); 2] = [("raft-5", Mode::Raft), ("paxos-5", Mode::Paxos)];
+/// How long the fault lasts after `paxos` has recovered. Every `raft` replica gets several turns to campaign.
+const FAULT_CONTINUES: Duration = Duration::from_secs(3);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    let lab = stage.lab;
+    stage.next_step();
+    for (name, mode) in KEYSPACES {
+        let spec = KeyspaceSpec {
+            mode: Some(mode.to_string()),
+            replication_factor: Some(5),
+            groups: Some(1),
+            ..KeyspaceSpec::default()
+        };
+        lab.create_keyspace(name, spec).await?;
+    }
+    let (old, [raft, paxos]) = stage.arrange(KEYSPACES.map(|(name, _)| (name, Role::Primary))).await?;
+    let hub = raft.backups.iter().copied().find(|node| paxos.backups.contains(node));
+    let hub = hub.ok_or_else(|| Failure::not_shown("the groups share no backup; start the lab with 5 nodes"))?;
+
+    stage.next_step();
+    lab.set_links([(old, hub), (hub, old)], Link::Cut);
+    for target in [&raft, &paxos] {
+        let receipt = words::written(&target.write("2").await?);
+        stage.note(format!("{target} acknowledges a write that {hub} lacks ({receipt})"));
+    }
+
+    stage.next_step();
+    let mut links = lab.all_links();
+    links.retain(|(from, to)| *from != hub && *to != hub);
+    lab.set_links(links, Link::Cut);
+    let killed = Instant::now();
+    lab.kill(old).await;
+    let others = lab.nodes().into_iter().filter(|node| ![old, hub].contains(node));
+    stage.note(format!("{} reach only {hub}", list(others)));
+    let paxos_took = paxos.lossless_failover(stage, killed, "2").await?;
+    raft.stays_without_primary(FAULT_CONTINUES).await?;
+    let fault = span(killed.elapsed());
+    stage.note(format!("{raft} has had no primary for {fault}"));
+
+    stage.next_step();
+    lab.set_links(lab.all_links(), Link::Open);
+    let raft_took = raft.lossless_failover(stage, killed, "2").await?;
+    stage.linger().await;
+
+    stage.next_step();
+    stage.recover().await?;
+    Ok(format!(
+        "paxos elected {hub} and accepted writes after {}. raft had no primary during the fault of {fault}, and \
+         accepted writes after {}. Both kept the last write.",
+        span(paxos_took),
+        span(raft_took)
+    ))
+}

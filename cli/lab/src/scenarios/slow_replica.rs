@@ -1,0 +1,103 @@
+//! `slow-replica`: one slow backup delays `sync` writes, but neither `async` nor `raft` writes.
+
+use super::stage::{Failure, Stage};
+use super::target::Target;
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_types::{NodeId, Receipt, Role};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "slow-replica",
+    title: "A slow replica",
+    chapter: Chapter::Replication,
+    concept: "Quorum",
+    text: "A sync write waits for the slowest in-sync replica. A raft write waits for the fastest majority, and an \
+           async write for one disk. The quorum therefore decides whether one slow replica slows every client.",
+    steps: &[
+        "Measure writes to orders (sync), ledger (raft) and feed (async)",
+        "Delay all links to one backup by 40 ms, and measure again",
+        "Heal the network",
+    ],
+    expected: "Every sync write waits at least 40 ms. Writes to raft and async do not wait for the slow backup.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+const DELAY: Duration = Duration::from_millis(40);
+/// Number of writes per keyspace in one measurement.
+const WRITES: usize = 25;
+const WRITE_EVERY: Duration = Duration::from_millis(40);
+
+/// The latencies and receipts of the writes to one group, the fastest first.
+struct Measurement(Vec<(Duration, Receipt)>);
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let roles = ["orders", "ledger", "feed"].map(|keyspace| (keyspace, Role::Backup));
+    let (node, targets) = stage.arrange(roles).await?;
+    let before = measure_all(stage, &targets).await?;
+
+    stage.next_step();
+    stage.lab.set_links(stage.lab.links_to(node), Link::Slow(DELAY));
+    let during = measure_all(stage, &targets).await?;
+    // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
+    let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));
+    let waits =
+        format!("Of {WRITES} writes each, {sync} waited for {node} in sync, {raft} in raft and {feed} in async.");
+    if sync < WRITES || during[0].fastest() < DELAY || raft > WRITES / 2 || feed > 0 {
+        return Err(Failure::not_shown(waits));
+    }
+
+    stage.next_step();
+    stage.recover().await?;
+    let change = |at: usize| format!("{} to {}", span(before[at].median().0), span(during[at].median().0));
+    let [sync, raft, feed] = [0, 1, 2].map(change);
+    Ok(format!(
+        "{waits} The median went from {sync} in sync, from {raft} in raft, and from {feed} in async."
+    ))
+}
+
+/// Measures all groups at the same time, so that other load on the machine affects them equally.
+async fn measure_all(stage: &Stage<'_>, targets: &[Target; 3]) -> Result<[Measurement; 3], Failure> {
+    let [a, b, c] = targets.each_ref().map(Measurement::of);
+    let measured: [_; 3] = tokio::try_join!(a, b, c)?.into();
+    for (target, writes) in targets.iter().zip(&measured) {
+        let (median, receipt) = writes.median();
+        let (median, fastest, receipt) = (span(*median), span(writes.fastest()), words::written(receipt));
+        stage.note(format!("{target}: fastest {fastest}, median {median} ({receipt})"));
+    }
+    Ok(measured)
+}
+
+impl Measurement {
+    async fn of(target: &Target) -> Result<Self, Failure> {
+        let mut writes = Vec::new();
+        for _ in 0..WRITES {
+            let sent = Instant::now();
+            let receipt = target.write("1").await?;
+            writes.push((sent.elapsed(), receipt));
+            sleep(WRITE_EVERY).await;
+        }
+        writes.sort_by_key(|(took, _)| *took);
+        Ok(Self(writes))
+    }
+
+    fn fastest(&self) -> Duration {
+        self.0[0].0
+    }
+
+    fn median(&self) -> &(Duration, Receipt) {
+        &self.0[WRITES / 2]
+    }
+
+    /// Returns the number of writes that were acknowledged only after `node` had made them durable.
+    fn waited_for(&self, node: NodeId) -> usize {
+        let receipts = self.0.iter().map(|(_, receipt)| receipt);
+        receipts
+            .filter(|receipt| receipt.acknowledged_by.contains(&node))
+            .count()
+    }
+}

@@ -1,0 +1,84 @@
+//! `split-vote`: delayed messages alone keep a `raft` group without a primary.
+
+use super::stage::{Failure, Stage, Wait};
+use super::target::Target;
+use super::words::{list, span};
+use super::{Chapter, Scenario};
+use fulcrum_types::Role;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "split-vote",
+    title: "A split vote",
+    chapter: Chapter::Flp,
+    concept: "FLP",
+    text: "No consensus protocol can promise progress if messages may take arbitrarily long. Here two replicas \
+           campaign again and again, and each request for a vote arrives after its election is over. Each candidate \
+           has only its own vote, so the group stays safe but makes no progress.",
+    steps: &[
+        "Select the primary of a group of ledger (raft)",
+        "Delay every request for a vote, and kill the primary",
+        "Deliver the requests in time again",
+        "Restart the node",
+    ],
+    expected: "Elections fail for as long as the delays last. Then the group elects a primary, and has lost nothing.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// Number of elections that must fail before the delays stop.
+const FAILED_ELECTIONS: u64 = 4;
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let (node, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+
+    stage.next_step();
+    stage.lab.delay_votes(true);
+    let killed = Instant::now();
+    stage.lab.kill(node).await;
+    let failed = watch_elections(stage, &ledger, killed).await?;
+    let stalled = killed.elapsed();
+
+    stage.next_step();
+    stage.lab.delay_votes(false);
+    let took = ledger.lossless_failover(stage, killed, "1").await?;
+    stage.linger().await;
+
+    stage.next_step();
+    stage.recover().await?;
+    Ok(format!(
+        "{failed} epochs passed without a primary in {}, although a majority was alive and connected. The group \
+         accepted writes {} after the delays stopped.",
+        span(stalled),
+        span(took.saturating_sub(stalled))
+    ))
+}
+
+/// Reports each new epoch until enough epochs have ended without a primary. Returns their number.
+async fn watch_elections(stage: &Stage<'_>, ledger: &Target, killed: Instant) -> Result<u64, Failure> {
+    let wait = Wait::new(format!("{FAILED_ELECTIONS} failed elections in {ledger}"));
+    let mut newest = ledger.epoch;
+    while newest.0 <= ledger.epoch.0 + FAILED_ELECTIONS {
+        wait.pause().await?;
+        let status = stage.lab.status().await?;
+        let Some(group) = status.groups.iter().find(|group| group.id == ledger.group) else {
+            continue;
+        };
+        if group.ready {
+            return Err(Failure::not_shown(format!(
+                "{ledger} elected a primary despite the delays"
+            )));
+        }
+        if group.epoch > newest {
+            newest = group.epoch;
+            let candidates = group.replicas.iter().filter(|replica| replica.epoch == newest);
+            let (at, candidates) = (span(killed.elapsed()), list(candidates.map(|replica| replica.node)));
+            stage.note(format!(
+                "after {at}: election for epoch {}, begun by {candidates}",
+                newest.0
+            ));
+        }
+    }
+    Ok(newest.0 - ledger.epoch.0 - 1)
+}

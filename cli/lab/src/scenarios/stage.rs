@@ -1,0 +1,180 @@
+//! Runs the script of a scenario on a healthy cluster, records its steps, and heals the cluster afterwards.
+
+use super::{Outcome, Report, Scenario, StepReport, Verdict, raft_stalls};
+use crate::{Lab, LabError, lock};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Maximum duration of a script.
+const SCRIPT_WITHIN: Duration = Duration::from_secs(120);
+/// Maximum wait for one condition.
+const WAIT_WITHIN: Duration = Duration::from_secs(30);
+const POLL_EVERY: Duration = Duration::from_millis(25);
+/// How long a script keeps a state, so that the page shows it in at least two updates.
+const LINGER: Duration = Duration::from_secs(2);
+/// How long the healthy cluster runs before the first step. It covers the lab's pause between two failovers of a group.
+const LEAD_IN: Duration = Duration::from_secs(1);
+
+/// Why a script ended without its effect.
+#[derive(Debug)]
+pub(super) struct Failure(Outcome);
+
+impl Failure {
+    /// The effect did not occur, or a step failed.
+    pub(super) fn not_shown(text: impl Into<String>) -> Self {
+        let (verdict, text) = (Verdict::NotShown, text.into());
+        Self(Outcome { verdict, text })
+    }
+
+    /// The cluster broke a guarantee.
+    pub(super) fn broken(text: impl Into<String>) -> Self {
+        let (verdict, text) = (Verdict::GuaranteeBroken, text.into());
+        Self(Outcome { verdict, text })
+    }
+}
+
+impl From<LabError> for Failure {
+    fn from(error: LabError) -> Self {
+        Self::not_shown(error.to_string())
+    }
+}
+
+impl From<fulcrum_client::Error> for Failure {
+    fn from(error: fulcrum_client::Error) -> Self {
+        Self::not_shown(format!("a request failed: {error}"))
+    }
+}
+
+/// The time limit of a loop that polls for a condition.
+pub(super) struct Wait {
+    condition: String,
+    until: Instant,
+}
+
+impl Wait {
+    /// Starts the time limit. `condition` names what the loop waits for.
+    pub(super) fn new(condition: impl Into<String>) -> Self {
+        Self {
+            condition: condition.into(),
+            until: Instant::now() + WAIT_WITHIN,
+        }
+    }
+
+    /// Pauses before the next poll. Fails once the time limit has passed.
+    pub(super) async fn pause(&self) -> Result<(), Failure> {
+        if Instant::now() >= self.until {
+            let (seconds, condition) = (WAIT_WITHIN.as_secs(), &self.condition);
+            return Err(Failure::not_shown(format!(
+                "timed out after {seconds} s without {condition}"
+            )));
+        }
+        sleep(POLL_EVERY).await;
+        Ok(())
+    }
+}
+
+/// What a script works with: the lab, and the report of the run.
+pub(super) struct Stage<'a> {
+    pub(super) lab: &'a Lab,
+    /// When the run began.
+    pub(super) began: Instant,
+    scenario: &'a Scenario,
+    report: Mutex<Report>,
+    observer: &'a (dyn Fn(&Report) + Send + Sync),
+}
+
+impl Scenario {
+    /// Heals the lab, plays the scenario, and heals the lab again, whatever the outcome. `observer` receives the report
+    /// after each change.
+    ///
+    /// If the caller drops the future, the faults stay until [`Lab::heal`].
+    pub async fn play(&self, lab: &Lab, observer: impl Fn(&Report) + Send + Sync) -> Report {
+        let stage = Stage {
+            lab,
+            began: Instant::now(),
+            scenario: self,
+            report: Mutex::new(Report {
+                id: self.id,
+                steps: Vec::new(),
+                outcome: None,
+                took_ms: 0,
+            }),
+            observer: &observer,
+        };
+        stage.change(|_| {});
+        let played = stage.run_script().await;
+        let recovered = stage.recover().await;
+        let outcome = match played.and_then(|text| recovered.map(|()| text)) {
+            Ok(text) => Outcome {
+                verdict: Verdict::Shown,
+                text,
+            },
+            Err(Failure(outcome)) => outcome,
+        };
+        stage.change(|report| report.outcome = Some(outcome));
+        stage.report.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Stage<'_> {
+    /// Begins the next step of the scenario.
+    pub(super) fn next_step(&self) {
+        self.change(|report| {
+            report.steps.push(StepReport {
+                text: self.scenario.steps[report.steps.len()],
+                at_ms: report.took_ms,
+                notes: Vec::new(),
+            });
+        });
+    }
+
+    /// Adds a measured value or a response to the current step.
+    pub(super) fn note(&self, text: String) {
+        self.change(|report| {
+            if let Some(step) = report.steps.last_mut() {
+                step.notes.push(text);
+            }
+        });
+    }
+
+    /// Keeps the current faults long enough for the page to show their effect.
+    pub(super) async fn linger(&self) {
+        sleep(LINGER).await;
+    }
+
+    /// Ends all faults, drops the keyspaces that scenarios created, and waits until all replicas are in sync.
+    pub(super) async fn recover(&self) -> Result<(), Failure> {
+        self.lab.kill_coordinator().await;
+        self.lab.heal().await?;
+        self.lab.settle().await?;
+        let admin = self.lab.client().admin();
+        for keyspace in admin.list_keyspaces().await? {
+            if raft_stalls::KEYSPACES.iter().any(|(name, _)| *name == keyspace.name) {
+                admin.force_drop_keyspace(&keyspace.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_script(&self) -> Result<String, Failure> {
+        let (needed, nodes) = (self.scenario.nodes, self.lab.nodes().len());
+        if nodes < needed {
+            return Err(Failure::not_shown(format!(
+                "the scenario needs {needed} nodes, and the lab has {nodes}; start the lab with --nodes {needed}"
+            )));
+        }
+        self.recover().await?;
+        sleep(LEAD_IN).await;
+        let played = timeout(SCRIPT_WITHIN, (self.scenario.script)(self)).await;
+        let seconds = SCRIPT_WITHIN.as_secs();
+        played.map_err(|_| Failure::not_shown(format!("the steps did not end within {seconds} s")))?
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Report)) {
+        let mut report = lock(&self.report);
+        report.took_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        change(&mut report);
+        (self.observer)(&report);
+    }
+}

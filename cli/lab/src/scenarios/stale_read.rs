@@ -1,0 +1,81 @@
+//! `stale-read`: a backup proves a staleness bound, whatever its wall clock shows.
+
+use super::stage::{Failure, Stage};
+use super::target::Target;
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_types::{Level, NodeId, Role};
+use std::time::Duration;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "stale-read",
+    title: "A stale read and its receipt",
+    chapter: Chapter::TimeAndOrder,
+    concept: "Time",
+    text: "A backup answers a bounded read without asking any other node. It proves its staleness with two readings of \
+           its own monotonic clock. A wrong time of day therefore changes nothing.",
+    steps: &[
+        "Delay the link to a backup of feed (async) by 150 ms",
+        "Write a key, and read it from that backup at the level bounded:500ms",
+        "Set the wall clock of the backup 1 h ahead, and repeat both",
+        "Correct the clock, and heal the network",
+    ],
+    expected: "Both reads return an old value. Both receipts prove at most 500 ms, and cover the measured staleness.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+const DELAY: Duration = Duration::from_millis(150);
+const BOUND: Duration = Duration::from_millis(500);
+/// Time between the write and the read. It makes the value measurably stale.
+const READ_AFTER: Duration = Duration::from_millis(50);
+const CLOCK_JUMP_S: i64 = 3600;
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let (backup, [feed]) = stage.arrange([("feed", Role::Backup)]).await?;
+    feed.replicated_to(backup).await?;
+    stage.lab.set_links([(feed.primary, backup)], Link::Slow(DELAY));
+
+    stage.next_step();
+    let (value, before) = read_old_value(stage, &feed, backup, 1).await?;
+
+    stage.next_step();
+    stage.lab.set_clock(backup, CLOCK_JUMP_S);
+    // After this pause, the backup's proof consists only of heartbeats that were sent after the jump.
+    stage.linger().await;
+    let (_, after) = read_old_value(stage, &feed, backup, value).await?;
+
+    stage.next_step();
+    stage.recover().await?;
+    Ok(format!(
+        "Both reads returned an old value. The receipt proved at most {} with a correct clock, and at most {} with a \
+         clock that was 1 h ahead.",
+        span(before),
+        span(after)
+    ))
+}
+
+/// Reads a stale value and checks its receipt. Returns the newest value and the proved bound.
+async fn read_old_value(
+    stage: &Stage<'_>,
+    feed: &Target,
+    backup: NodeId,
+    after: u64,
+) -> Result<(u64, Duration), Failure> {
+    let stale = feed
+        .stale_read(backup, Level::Bounded(BOUND), after, READ_AFTER)
+        .await?;
+    let ((new, receipt), age, read) = (&stale.written, span(stale.age), words::read(&stale.got));
+    stage.note(format!(
+        "the client sets {} to {new} ({})",
+        feed.key,
+        words::written(receipt)
+    ));
+    stage.note(format!("{age} later, a {read}"));
+    match stale.got.receipt.staleness {
+        Some(bound) if (stale.age..=BOUND).contains(&bound) => Ok((*new, bound)),
+        _ => Err(Failure::broken(format!("{age} after the client wrote {new}, a {read}"))),
+    }
+}

@@ -1,0 +1,159 @@
+//! `wait-die`: two transactions lock the same keys in opposite order, and the younger one is aborted.
+
+use super::bank::{self, OPENING_BALANCE};
+use super::stage::{Failure, Stage};
+use super::words::{list, span};
+use super::{Chapter, Scenario};
+use crate::Link;
+use fulcrum_client::{Transaction, TransactionResult};
+use std::time::Duration;
+use tokio::sync::{Barrier, Notify};
+use tokio::time::sleep;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "wait-die",
+    title: "Wait or die",
+    chapter: Chapter::TimeAndOrder,
+    concept: "Locks",
+    text: "Two transfers lock the same accounts in opposite order, which would be a deadlock. Timestamps give all \
+           transactions a total order: an older one waits for a lock, and a younger one is aborted and retried. Waits \
+           therefore never form a cycle.",
+    steps: &[
+        "Open the accounts A and B in different groups, and delay all links by 100 ms",
+        "Commit two transfers at once: the older one locks B first, the younger one A",
+        "Retry the aborted transfer when the other one has released its locks",
+        "Read the balances",
+    ],
+    expected: "The younger transfer is aborted once, the older one never. Both succeed.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// The delay of every link. Both transfers request their first lock long before either of them gets it.
+const DELAY: Duration = Duration::from_millis(100);
+/// The difference in age. Transaction ids count in milliseconds.
+const YOUNGER_BY: Duration = Duration::from_millis(20);
+const TRANSFER_WITHIN: Duration = Duration::from_secs(20);
+/// The older transfer moves this amount from A to B.
+const OLDER_AMOUNT: i64 = 10;
+/// The younger transfer moves this amount from B to A.
+const YOUNGER_AMOUNT: i64 = 3;
+
+/// Orders the steps of the two transfers.
+struct Schedule {
+    older_began: Notify,
+    /// The first attempts wait here after their reads, so that they commit at the same moment.
+    commit: Barrier,
+    older_ended: Notify,
+}
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    let lab = stage.lab;
+    stage.next_step();
+    let pairs = bank::open_accounts(stage, 1).await?;
+    let [a, b] = &pairs[0];
+    stage.note(format!("A is {a} and B is {b}; each has {OPENING_BALANCE}"));
+    lab.set_links(lab.all_links(), Link::Slow(DELAY));
+
+    stage.next_step();
+    let schedule = Schedule {
+        older_began: Notify::new(),
+        commit: Barrier::new(2),
+        older_ended: Notify::new(),
+    };
+    let (older, younger) = tokio::try_join!(older(stage, &schedule, a, b), younger(stage, &schedule, b, a))?;
+    let conflicts = younger.retries.get("conflict");
+    if (older.attempts, younger.attempts, conflicts) != (1, 2, Some(&1)) {
+        let (older, younger) = (describe(&older), describe(&younger));
+        return Err(Failure::not_shown(format!(
+            "the older transfer {older}, and the younger one {younger}"
+        )));
+    }
+    stage.note(format!("the younger transfer {}", describe(&younger)));
+    lab.set_links(lab.all_links(), Link::Open);
+
+    stage.next_step();
+    let moved = OLDER_AMOUNT - YOUNGER_AMOUNT;
+    let balances = bank::balances(stage, &pairs).await?.concat();
+    let found = format!("A and B have {} and {}", balances[0], balances[1]);
+    if balances != [OPENING_BALANCE - moved, OPENING_BALANCE + moved] {
+        return Err(Failure::broken(format!("both transfers committed, but {found}")));
+    }
+    stage.note(found.clone());
+    Ok(format!(
+        "The older transfer waited and committed after {}. The younger one was aborted once and then committed. \
+         {found}.",
+        span(older.took.committing)
+    ))
+}
+
+async fn older(stage: &Stage<'_>, schedule: &Schedule, from: &str, to: &str) -> Result<TransactionResult<()>, Failure> {
+    let mut attempts = 0;
+    let transactions = stage.lab.client().transactions().within(TRANSFER_WITHIN);
+    let run = transactions.run(|transaction: Transaction| {
+        attempts += 1;
+        let is_first = attempts == 1;
+        async move {
+            bank::transfer(&transaction, from, to, OLDER_AMOUNT).await?;
+            if is_first {
+                stage.note(format!("older: {OLDER_AMOUNT} from A to B, id {}", transaction.id()));
+                schedule.older_began.notify_one();
+                schedule.commit.wait().await;
+            }
+            Ok::<_, Failure>(())
+        }
+    });
+    let result = run.await?;
+    stage.note(format!("the older transfer {}", describe(&result)));
+    schedule.older_ended.notify_one();
+    Ok(result)
+}
+
+async fn younger(
+    stage: &Stage<'_>,
+    schedule: &Schedule,
+    from: &str,
+    to: &str,
+) -> Result<TransactionResult<()>, Failure> {
+    schedule.older_began.notified().await;
+    sleep(YOUNGER_BY).await;
+    let mut attempts = 0;
+    let transactions = stage.lab.client().transactions().within(TRANSFER_WITHIN);
+    let run = transactions.run(|transaction: Transaction| {
+        attempts += 1;
+        let attempt = attempts;
+        async move {
+            if attempt == 2 {
+                // An immediate retry would meet the same lock and be aborted again.
+                stage.note("the younger transfer is aborted, which releases its lock on A".to_owned());
+                schedule.older_ended.notified().await;
+                bank::locks_released(stage).await?;
+                stage.next_step();
+            }
+            bank::transfer(&transaction, from, to, YOUNGER_AMOUNT).await?;
+            if attempt == 1 {
+                stage.note(format!(
+                    "younger: {YOUNGER_AMOUNT} from B to A, id {}",
+                    transaction.id()
+                ));
+                schedule.commit.wait().await;
+            }
+            Ok::<_, Failure>(())
+        }
+    });
+    run.await
+}
+
+fn describe(result: &TransactionResult<()>) -> String {
+    let (attempt, took) = (result.attempts, span(result.took.committing));
+    let aborts = match result.retries.is_empty() {
+        true => "no abort".to_owned(),
+        false => list(
+            result
+                .retries
+                .iter()
+                .map(|(cause, count)| format!("{count} abort by {cause}")),
+        ),
+    };
+    format!("commits in attempt {attempt} ({aborts}, {took} in commits)")
+}

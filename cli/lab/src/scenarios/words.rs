@@ -1,0 +1,53 @@
+//! Formats durations, receipts and errors for the notes of a step.
+
+use fulcrum_client::{Error, GetResult, Receipt};
+use std::fmt::Display;
+use std::time::Duration;
+
+/// Formats a duration with two or three digits.
+pub(super) fn span(time: Duration) -> String {
+    match time.as_millis() {
+        0..10 => format!("{:.1} ms", time.as_secs_f64() * 1e3),
+        ms @ 10..1_000 => format!("{ms} ms"),
+        _ => format!("{:.2} s", time.as_secs_f64()),
+    }
+}
+
+/// Joins items with commas.
+pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(", ")
+}
+
+/// Describes the receipt of a write.
+pub(super) fn written(receipt: &Receipt) -> String {
+    let (epoch, index, nodes) = (receipt.epoch.0, receipt.index.0, list(&receipt.acknowledged_by));
+    format!("receipt: epoch {epoch}, index {index}, durable on {nodes}")
+}
+
+/// Returns the value of a read as text.
+pub(super) fn value(got: &GetResult) -> String {
+    let text = got.value.as_ref().map(|found| String::from_utf8_lossy(&found.value));
+    text.map_or("no value".to_owned(), Into::into)
+}
+
+/// Describes the response to a read: its level, value and receipt.
+pub(super) fn read(got: &GetResult) -> String {
+    let receipt = &got.receipt;
+    let staleness = match receipt.staleness {
+        Some(Duration::ZERO) => "up to date".to_owned(),
+        Some(bound) => format!("at most {} stale", span(bound)),
+        None => "staleness unknown".to_owned(),
+    };
+    let (level, node, index) = (receipt.achieved, receipt.replica, receipt.index.0);
+    let value = value(got);
+    format!("{level} read at {node} returns {value} (receipt: index {index}, {staleness})")
+}
+
+/// Describes an error by its code and cause.
+pub(super) fn refused(error: &Error) -> String {
+    let cause = error
+        .request_error()
+        .map_or_else(|| error.to_string(), |error| error.why());
+    format!("{}: {cause}", error.code())
+}

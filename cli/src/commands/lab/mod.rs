@@ -1,0 +1,82 @@
+//! `fulcrum lab`: runs a cluster with a workload in this process, and serves the console with controls that break it.
+
+mod scenarios;
+
+use crate::args::LabArgs;
+use crate::commands::dev::StopSignals;
+use crate::context::{CommandResult, Context, print};
+use crate::exit::{CliError, Exit};
+use fulcrum_lab::{KEYSPACES, Lab, LabError, LabOptions, LabPage};
+use serde_json::json;
+use std::net::{SocketAddr, TcpListener};
+
+/// The default of `--router`, so that other commands find the lab without an option.
+const ROUTER_PORT: u16 = 7400;
+const PAGE_PORT: u16 = 7480;
+/// Number of clients at the start.
+const CLIENTS: u32 = 4;
+
+/// Runs the lab until a signal arrives, or runs a subcommand.
+pub async fn run(context: &Context, args: &LabArgs) -> CommandResult {
+    if let Some(command) = &args.command {
+        if args.listen.or(args.console_listen).is_some() {
+            let why = "--listen and --console-listen apply only to `fulcrum lab` without a subcommand";
+            return Err(CliError::usage("cannot start the lab", why));
+        }
+        return scenarios::run(context, command, args.nodes).await;
+    }
+    let mut stopping = StopSignals::listen()?;
+    let options = LabOptions {
+        nodes: args.nodes,
+        listen: args.listen.unwrap_or_else(|| preferred(ROUTER_PORT)),
+        ..LabOptions::default()
+    };
+    let lab = Lab::start(options).await.map_err(cannot_start)?;
+    let result = serve(context, &lab, args, &mut stopping).await;
+    lab.stop().await;
+    result
+}
+
+async fn serve(context: &Context, lab: &Lab, args: &LabArgs, stopping: &mut StopSignals) -> CommandResult {
+    let listen = args.console_listen.unwrap_or_else(|| preferred(PAGE_PORT));
+    let page = LabPage::start(lab, listen).await.map_err(cannot_start)?;
+    lab.set_load(CLIENTS);
+    match context.json() {
+        true => print(&format!(
+            "{}\n",
+            json!({ "page": page.url(), "router": lab.router_address() })
+        ))?,
+        false => print(&welcome(context, lab, &page))?,
+    }
+    stopping.asked().await;
+    Ok(Exit::Ok)
+}
+
+pub(super) fn cannot_start(error: LabError) -> CliError {
+    CliError::new(Exit::Failed, "LAB_FAILED", "cannot start the lab", error)
+}
+
+/// Returns the loopback address with this port, or with port 0 if this port is in use.
+fn preferred(port: u16) -> SocketAddr {
+    let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+    address(TcpListener::bind(address(port)).map_or(0, |_| port))
+}
+
+fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
+    let paint = context.paint;
+    let router = lab.router_address();
+    let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})")).join(", ");
+    let export = match router == SocketAddr::from(([127, 0, 0, 1], ROUTER_PORT)) {
+        true => String::new(),
+        false => format!("  export FULCRUM_ROUTER={router}\n"),
+    };
+    format!(
+        "{}: {} shard-nodes and {CLIENTS} clients in this process; data is deleted on exit\n\n  \
+         page       {}\n  router     {router}\n  keyspaces  {keyspaces}\n\n\
+         {}\n{export}  fulcrum status\n\nPress Ctrl-C to stop the lab.\n",
+        paint.bold("lab"),
+        lab.nodes().len(),
+        paint.cyan(&page.url()),
+        paint.dim("Open the page in a browser. In another terminal:"),
+    )
+}

@@ -1,0 +1,211 @@
+//! `fulcrum lab list` and `fulcrum lab run`: the scenarios of the lab, without the page.
+
+use super::{CLIENTS, cannot_start};
+use crate::args::{LabCommand, LabRunArgs};
+use crate::commands::dev::StopSignals;
+use crate::context::{CommandResult, Context, print};
+use crate::exit::{CliError, Exit};
+use crate::render::{Paint, wrap};
+use fulcrum_lab::scenarios::{self, Chapter, Report, Scenario, Verdict};
+use fulcrum_lab::{Lab, LabOptions};
+use serde_json::json;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+const COLUMNS: usize = 80;
+/// Indentation of steps and notes. The time of a step stands in this margin.
+const MARGIN: usize = 10;
+
+/// Runs a subcommand of `fulcrum lab`.
+///
+/// # Errors
+/// An id is unknown, the cluster cannot start, or a signal stops the command.
+pub async fn run(context: &Context, command: &LabCommand, nodes: u64) -> CommandResult {
+    match command {
+        LabCommand::List if context.json() => context.print_json(&json!({ "scenarios": scenarios::all() }))?,
+        LabCommand::List => print(&list(context.paint))?,
+        LabCommand::Run(args) => return start_and_play(context, &select(args)?, nodes).await,
+    }
+    Ok(Exit::Ok)
+}
+
+fn list(paint: Paint) -> String {
+    let mut text = String::new();
+    for chapter in Chapter::ALL {
+        text += &format!("{}\n", paint.bold(chapter.title()));
+        for scenario in scenarios::all().iter().filter(|scenario| scenario.chapter == chapter) {
+            let id = paint.cyan(&format!("{:<21}", scenario.id));
+            let expected = wrap(&format!("{:25}{}", "", scenario.expected), COLUMNS, 25);
+            text += &format!("  {id}  {} ({})\n{expected}\n", scenario.title, scenario.concept);
+        }
+        text.push('\n');
+    }
+    text + "The topics follow \"Distributed systems for fun and profit\" by Mikito Takada.\n\
+            Play a scenario with `fulcrum lab run ID`, or on the page of `fulcrum lab`.\n"
+}
+
+fn select(args: &LabRunArgs) -> Result<Vec<&'static Scenario>, CliError> {
+    if args.all {
+        return Ok(scenarios::all().iter().collect());
+    }
+    let find = |id: &String| {
+        scenarios::find(id).ok_or_else(|| {
+            CliError::usage(format!("cannot play '{id}'"), "no scenario has this id")
+                .remedy("run `fulcrum lab list` to see the ids")
+        })
+    };
+    args.ids.iter().map(find).collect()
+}
+
+async fn start_and_play(context: &Context, selected: &[&Scenario], nodes: u64) -> CommandResult {
+    let mut signals = StopSignals::listen()?;
+    let options = LabOptions {
+        nodes,
+        ..LabOptions::default()
+    };
+    let lab = Lab::start(options).await.map_err(cannot_start)?;
+    lab.set_load(CLIENTS);
+    let played = tokio::select! {
+        reports = play(context, &lab, selected) => reports,
+        () = signals.asked() => Err(CliError::interrupted("the scenario was stopped", "its cluster was deleted")),
+    };
+    lab.stop().await;
+    let reports = played?;
+    if context.json() {
+        context.print_json(&json!({ "runs": reports }))?;
+    } else if reports.len() > 1 {
+        print(&summary(context.paint, &reports))?;
+    }
+    Ok(exit_code(&reports))
+}
+
+/// Plays the scenarios one after the other, and prints each step as it happens.
+async fn play(context: &Context, lab: &Lab, selected: &[&Scenario]) -> Result<Vec<Report>, CliError> {
+    let mut reports = Vec::new();
+    for scenario in selected {
+        if !context.json() {
+            let separator = if reports.is_empty() { "" } else { "\n" };
+            print(&format!("{separator}{}", heading(context.paint, scenario)))?;
+        }
+        let printed = AtomicUsize::new(0);
+        let (paint, is_silent) = (context.paint, context.json());
+        let print_new = |report: &Report| {
+            let text = progress(paint, report);
+            if !is_silent {
+                // The scenario must reach its end even if standard output is closed.
+                let _ = print(&text[printed.swap(text.len(), Ordering::Relaxed)..]);
+            }
+        };
+        reports.push(scenario.play(lab, print_new).await);
+    }
+    Ok(reports)
+}
+
+fn heading(paint: Paint, scenario: &Scenario) -> String {
+    let (title, text) = (paint.bold(scenario.title), wrap(scenario.text, COLUMNS, 0));
+    let expected = line(&paint.dim("expected"), scenario.expected);
+    format!("{title} ({})\n{text}\n\n{expected}\n", scenario.id)
+}
+
+/// Formats a report. The text of an earlier report of the same run is a prefix of this text.
+fn progress(paint: Paint, report: &Report) -> String {
+    let mut text = String::new();
+    for step in &report.steps {
+        let at = paint.dim(&format!("{:.1} s", step.at_ms as f64 / 1e3));
+        text += &line(&at, &paint.bold(step.text));
+        for note in &step.notes {
+            text += &wrap(&format!("{:MARGIN$}- {note}", ""), COLUMNS, MARGIN + 2);
+            text.push('\n');
+        }
+    }
+    if let Some(outcome) = &report.outcome {
+        text += &format!("\n{}", line(&label(paint, outcome.verdict), &outcome.text));
+    }
+    text
+}
+
+/// Formats text with a label in the margin.
+fn line(label: &str, text: &str) -> String {
+    let padding = (MARGIN - 2).saturating_sub(crate::render::width(label));
+    format!(
+        "{}\n",
+        wrap(&format!("{:padding$}{label}  {text}", ""), COLUMNS, MARGIN)
+    )
+}
+
+fn label(paint: Paint, verdict: Verdict) -> String {
+    match verdict {
+        Verdict::Shown => paint.green("shown"),
+        Verdict::NotShown => paint.red("FAILED"),
+        Verdict::GuaranteeBroken => paint.red("BROKEN"),
+    }
+}
+
+fn verdict(report: &Report) -> Verdict {
+    report
+        .outcome
+        .as_ref()
+        .map_or(Verdict::NotShown, |outcome| outcome.verdict)
+}
+
+fn summary(paint: Paint, reports: &[Report]) -> String {
+    let shown = reports
+        .iter()
+        .filter(|report| verdict(report) == Verdict::Shown)
+        .count();
+    let mut text = format!("\n{shown} of {} scenarios showed their effect.\n", reports.len());
+    for report in reports.iter().filter(|report| verdict(report) != Verdict::Shown) {
+        text += &line(&label(paint, verdict(report)), report.id);
+    }
+    text
+}
+
+fn exit_code(reports: &[Report]) -> Exit {
+    match reports.iter().map(verdict).max() {
+        None | Some(Verdict::Shown) => Exit::Ok,
+        Some(Verdict::NotShown) => Exit::Failed,
+        Some(Verdict::GuaranteeBroken) => Exit::Violation,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::render::width;
+    use fulcrum_lab::scenarios::{Outcome, StepReport};
+
+    fn report(scenario: &Scenario, verdict: Verdict) -> Report {
+        let step = |text: &&'static str| StepReport {
+            text,
+            at_ms: 123_456,
+            notes: vec![scenario.text.to_owned()],
+        };
+        let text = scenario.expected.to_owned();
+        Report {
+            id: scenario.id,
+            steps: scenario.steps.iter().map(step).collect(),
+            outcome: Some(Outcome { verdict, text }),
+            took_ms: 0,
+        }
+    }
+
+    #[test]
+    fn all_output_fits_in_80_columns() {
+        let paint = Paint::colour();
+        let mut text = list(paint);
+        for scenario in scenarios::all() {
+            assert!(text.contains(scenario.id));
+            text += &heading(paint, scenario);
+            text += &progress(paint, &report(scenario, Verdict::GuaranteeBroken));
+        }
+        assert_eq!(text.lines().find(|line| width(line) > 80), None);
+    }
+
+    #[test]
+    fn the_worst_verdict_determines_the_exit_code() {
+        use Verdict::{GuaranteeBroken, NotShown, Shown};
+        let code = |verdicts: [Verdict; 2]| exit_code(&verdicts.map(|one| report(&scenarios::all()[0], one))) as u8;
+        assert_eq!(code([Shown, Shown]), 0);
+        assert_eq!(code([NotShown, Shown]), 1);
+        assert_eq!(code([GuaranteeBroken, NotShown]), 8);
+    }
+}

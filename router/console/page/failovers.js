@@ -1,0 +1,152 @@
+// Failovers with their phases, and loss certificates with their entries.
+
+import { get } from "./api.js";
+import { card, el } from "./dom.js";
+import { shortened } from "./expand.js";
+import { ago, duration, hue, number, plural, printable } from "./format.js";
+import { change } from "./view.js";
+
+const PHASES = [
+  ["detect_ms", "detect"],
+  ["fence_ms", "fence"],
+  ["catch_up_ms", "catch up"],
+  ["first_write_ms", "first write"],
+];
+
+export function failovers(state) {
+  const [shown, more] = shortened("failovers", state.failovers, 3);
+  return card(
+    "failovers",
+    { title: "Failovers", note: "how long each group had no primary" },
+    shown.length
+      ? el(
+          "ol.records",
+          null,
+          shown.map((one) => failover(one, state.time_ms)),
+        )
+      : el("p.none", null, "None since the nodes started."),
+    more,
+  );
+}
+
+function failover(record, now) {
+  const { group, keyspace, mode, from, to, epoch, at_ms, pause_ms } = record;
+  const phases = PHASES.map(([field, name]) => [name, record[field]]).filter(([, ms]) => ms !== null);
+  return el(
+    "li",
+    { class: hue(mode) },
+    el(
+      "div.line",
+      null,
+      el("b", null, `g${group}`),
+      el("span", null, `${keyspace}, ${from === null ? "" : `n${from} `}to n${to}, epoch ${epoch}`),
+      el("time", null, ago(now - at_ms)),
+      el("b", null, duration(pause_ms)),
+    ),
+    el(
+      "div.bar",
+      { "aria-hidden": "true" },
+      phases.map(([, ms]) => el("i", { "--share": Math.ceil(ms) })),
+    ),
+    el(
+      "div.phases",
+      null,
+      phases.map(([name, ms]) => el("span", null, `${name} ${duration(ms)}`)),
+    ),
+  );
+}
+
+export function certificates(state) {
+  const matters = (certificate) => Number(certificate.acknowledged_lost > 0 || !certificate.extent_known);
+  const [shown, more] = shortened(
+    "certificates",
+    state.certificates.toSorted((a, b) => matters(b) - matters(a)),
+    2,
+  );
+  return card(
+    "certificates",
+    { title: "Loss certificates", note: "acknowledged writes that a failover lost" },
+    shown.length
+      ? el(
+          "ol.records",
+          null,
+          shown.map((one) => certificate(one, state)),
+        )
+      : el(
+          "p.none",
+          null,
+          "None. If a failover can lose acknowledged writes, its certificate lists each of them here.",
+        ),
+    more,
+  );
+}
+
+function certificate(record, { time_ms, cluster }) {
+  const { group, keyspace, old_epoch, new_epoch, at_ms, extent_known, waits_for, command } = record;
+  const [lost, unacknowledged] = [record.acknowledged_lost, record.never_acknowledged];
+  const verdict = !extent_known ? "extent not known yet" : `${plural(lost, "acknowledged write")} lost`;
+  const remark = !extent_known
+    ? `${waits_for === null ? "The old primary" : `n${waits_for}`} reports the writes that only it had when it returns.`
+    : unacknowledged > 0 && `${plural(unacknowledged, "other write was", "other writes were")} never acknowledged.`;
+  return el(
+    "li.certificate",
+    { "data-group": group, "data-lost": lost },
+    el(
+      "div.line",
+      null,
+      el("b", null, `g${group}`),
+      el("span", { class: lost > 0 && "bad" }, verdict),
+      at_ms !== null && el("time", null, ago(time_ms - at_ms)),
+    ),
+    el("p.note", null, `${keyspace}, epoch ${old_epoch} to ${new_epoch}. `, remark),
+    lost + unacknowledged > 0 && entries(record, cluster.values),
+    command && el("code.command", null, command),
+  );
+}
+
+/** The entries that the page has loaded, by certificate. */
+const loaded = new Map();
+
+function entries(record, withKeys) {
+  const total = record.acknowledged_lost + record.never_acknowledged;
+  const id = `${record.group}/${record.new_epoch}/${record.at_ms}/${total}`;
+  if (!loaded.has(id)) {
+    loaded.set(id, { entries: [], next: 0, pages: 0, error: null, busy: false });
+    loadPage(record, loaded.get(id));
+  }
+  const pages = loaded.get(id);
+  const [shown, more] = shortened(`entries/${id}`, pages.entries, 8);
+  const chip = ({ acknowledged, index, writes, write_count }) => {
+    const keys =
+      withKeys && writes.length ? writes.map(({ key }) => printable(key)).join(", ") : `index ${number(index)}`;
+    const title = `index ${index}, ${plural(write_count, "key")}, ${acknowledged ? "acknowledged" : "never acknowledged"}`;
+    return el("li", { class: !acknowledged && "never", title }, keys);
+  };
+  const incomplete = pages.error || (shown === pages.entries && pages.next < pages.pages);
+  return el(
+    "div.entries",
+    null,
+    el("ul", null, shown.map(chip)),
+    more,
+    pages.error && el("p.bad", null, pages.error),
+    incomplete && el("button.link", { onclick: () => loadPage(record, pages) }, "Load more entries"),
+  );
+}
+
+async function loadPage({ group, new_epoch }, pages) {
+  if (pages.busy) return;
+  pages.busy = true;
+  try {
+    const page = await get(`certificates/${group}`, { epoch: new_epoch, page: pages.next });
+    Object.assign(pages, {
+      entries: [...pages.entries, ...page.entries],
+      next: page.page + 1,
+      pages: page.pages,
+      error: null,
+    });
+  } catch (error) {
+    pages.error = error.message;
+  }
+  pages.busy = false;
+  change();
+}

@@ -1,0 +1,83 @@
+// Formats numbers, times, names and bytes for display.
+
+import { el } from "./dom.js";
+
+const integers = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
+
+export const number = (value) => integers.format(value);
+export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+export const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
+export const nodeNames = (ids) => list(ids.toSorted((a, b) => a - b).map((id) => `n${id}`));
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** "a, b and c". */
+export function list(items) {
+  return items.length < 3 ? items.join(" and ") : `${items.slice(0, -1).join(", ")} and ${items.at(-1)}`;
+}
+
+/** A duration in milliseconds, with two or three digits and its unit. */
+export function duration(ms) {
+  if (ms >= 100_000) return age(ms);
+  if (ms >= 999.5) return `${(ms / 1000).toFixed(ms < 9995 ? 2 : 1)} s`;
+  if (ms === 0) return "0 ms";
+  return `${ms.toFixed(ms < 0.095 ? 2 : ms < 9.95 ? 1 : 0)} ms`;
+}
+
+/** A round duration in milliseconds, without trailing zeros. */
+export const limit = (ms) => (ms < 1000 ? `${ms} ms` : `${ms / 1000} s`);
+
+/** A duration in milliseconds, in its largest whole unit. */
+export function age(ms) {
+  const units = [
+    [86_400_000, "d"],
+    [3_600_000, "h"],
+    [60_000, "min"],
+  ];
+  const [size, unit] = units.find(([size]) => ms >= size) ?? [1000, "s"];
+  return `${Math.floor(ms / size)} ${unit}`;
+}
+
+export const ago = (ms) => (ms < 2000 ? "just now" : `${age(ms)} ago`);
+
+/** A share between 0 and 1. It rounds down, so that "100 %" means all. */
+export const percent = (share) => `${Math.floor(share * 1000 + 1e-9) / 10} %`;
+
+/** A size in binary units, as the command line prints it. */
+export function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  let power = 0;
+  while (bytes / 1024 ** power >= 1000 && power + 1 < units.length) power += 1;
+  const scaled = bytes / 1024 ** power;
+  return `${scaled.toFixed(power && scaled < 10 ? 1 : 0)} ${units[power]}`;
+}
+
+/**
+ * A key or value of the API as text. Bytes that are not UTF-8 appear in hexadecimal. Control and formatting
+ * characters appear as escapes, because they can hide or reorder other text.
+ */
+export function printable({ text, base64, truncated }) {
+  const hex = (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  const escape = (character) => (character === "\n" ? "\\n" : `\\u{${character.codePointAt(0).toString(16)}}`);
+  const shown = text?.replace(/[\p{Cc}\p{Cf}]/gu, escape) ?? [...atob(base64)].map(hex).join("");
+  return truncated ? `${shown}…` : shown;
+}
+
+const HUES = 6;
+const modes = [];
+
+/** The CSS class with the colour of a mode. Modes get their colours in the order in which they first appear. */
+export function hue(mode) {
+  if (!modes.includes(mode)) modes.push(mode);
+  return `hue${modes.indexOf(mode) % HUES}`;
+}
+
+/** The name of a keyspace with its mode and colour. */
+export function keyspaceLabel({ name, mode }) {
+  return el(
+    "span.keyspace",
+    { class: hue(mode), title: `${name}, ${mode}` },
+    el("i.dot"),
+    el("b", null, name),
+    ` ${mode}`,
+  );
+}

@@ -1,0 +1,138 @@
+// What surrounds the cards: the bar at the top, the login form, and the error of a control.
+
+import { hasToken, useToken } from "./api.js";
+import { el, icon, select } from "./dom.js";
+import { age } from "./format.js";
+import { showLive } from "./timeline.js";
+import { change, view } from "./view.js";
+
+/** Applies the theme that the user chose earlier. Without a choice, the page follows the system. */
+export function restoreTheme() {
+  document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "system";
+}
+
+function switchTheme() {
+  const chosen = localStorage.getItem("theme");
+  const dark = chosen ? chosen === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.setItem("theme", dark ? "light" : "dark");
+  restoreTheme();
+}
+
+/** The logo. Its beam tilts with the `level` of the headline. */
+function brand(level) {
+  const parts = [el("path.beam", { d: "M3 8h26" }), el("path.pivot", { d: "M16 11l8 15H8z" })];
+  return el(
+    "span.brand",
+    null,
+    el("svg", { class: level, viewBox: "0 0 32 32", "aria-hidden": "true" }, parts),
+    el("span", null, "Fulcrum"),
+  );
+}
+
+export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
+  const sections = [
+    ["replicas", "Replicas"],
+    ["costs", "Costs"],
+    ["failovers", "Failovers"],
+    lab && ["faults", "Faults"],
+    lab && ["tradeoff", "Trade-off"],
+    cluster.values && ["keys", "Keys"],
+  ];
+  const names = new Set([...keyspaces.map(({ name }) => name), view.keyspace].filter(Boolean));
+  const options = [["", "All keyspaces"], ...[...names].map((name) => [name, name])];
+  const theme = {
+    id: "theme",
+    "aria-label": "Switch between light and dark",
+    title: "Light or dark",
+    onclick: switchTheme,
+  };
+  return el(
+    "header.top",
+    { class: view.moment !== null && "past" },
+    el("a.skip", { href: "#main" }, "Skip to content"),
+    brand(headline.level),
+    el("span.cluster", null, cluster.id),
+    el("span.armed", { hidden: !lab }, lab && "faults enabled"),
+    el(
+      "nav",
+      { "aria-label": "Sections" },
+      sections.filter(Boolean).map(([id, text]) => el("a", { href: `#${id}` }, text)),
+    ),
+    el(
+      "div.tools",
+      null,
+      el("button.quiet.back", { id: "back-to-live", hidden: view.moment === null, onclick: showLive }, "Back to live"),
+      select("filter", "Keyspace filter", options, view.keyspace, (keyspace) => change({ keyspace })),
+      el(
+        "span.live",
+        { id: "live", class: lost ? "lost" : view.moment !== null && "past" },
+        el("i"),
+        el("span", null, liveText(time_ms, lost)),
+      ),
+      el("button.icon", theme, icon("M10 3.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13v13M12 4.5v11M14 5.5v9")),
+      hasToken() && el("button.quiet", { onclick: () => useToken(null) }, "Sign out"),
+    ),
+  );
+}
+
+function liveText(now, lost) {
+  if (lost) return `${age(lost.ageMs)} old`;
+  return view.moment === null ? "Live" : `${age(now - view.moment)} ago`;
+}
+
+/** The error of a control. It floats at the bottom of the window, so that it moves nothing. */
+export function notices() {
+  const dismiss = el("button.quiet", { onclick: () => change({ error: null }) }, "Dismiss");
+  return el(
+    "div.notices",
+    { role: "alert" },
+    view.error && el("p.notice", null, el("span.bad", null, view.error), dismiss),
+  );
+}
+
+/** The page without data: it waits for the router, or asks for a token. */
+export function gate(error) {
+  const rejected = error?.status === 401 || error?.status === 403;
+  const waiting = el(
+    "p",
+    { role: "status" },
+    error ? `${error.message} The page tries again every second.` : "Connecting to the router.",
+  );
+  return el(
+    "main.gate",
+    { key: "gate" },
+    brand("ok"),
+    el("h1", null, rejected ? "Sign in" : "Console"),
+    rejected ? login(error) : waiting,
+  );
+}
+
+function login(error) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    useToken(document.getElementById("token").value.trim());
+  };
+  // The field has no name, so the token can never become part of an address.
+  const input = {
+    id: "token",
+    type: "password",
+    required: true,
+    pattern: "\\s*[!-~]+\\s*",
+    autocomplete: "off",
+    autofocus: true,
+  };
+  return el(
+    "form",
+    { onsubmit },
+    el("p", null, "This cluster requires a token with the right to read. The token stays in this tab."),
+    el("label", { for: "token" }, "Token"),
+    el("div.fields", null, el("input", input), el("button.play", { type: "submit" }, "Sign in")),
+    hasToken() && el("p.bad", { role: "alert" }, error.message),
+    el(
+      "p",
+      null,
+      "An administrator creates one with ",
+      el("code.command", null, "fulcrum token create NAME --right '*:read'"),
+    ),
+  );
+}

@@ -1,0 +1,99 @@
+// The top of the page: the headline, the problems, and three figures.
+
+import { el } from "./dom.js";
+import { shortened } from "./expand.js";
+import { age, ago, duration, number, plural, sum } from "./format.js";
+import { view } from "./view.js";
+
+const CHECKED =
+  "No problem found in primaries, in-sync sets, disks, metadata store, transactions and loss certificates.";
+
+/** `lost` is null while events arrive. Otherwise it has the `ageMs` of the data and a `reason`. */
+export function health(state, samples, lost) {
+  const [problems, more] = shortened("problems", state.problems, 3);
+  const summary = lost
+    ? `This page shows data that is ${age(lost.ageMs)} old, and reconnects every second. Last state: ${headline(state)}.`
+    : problems.length < 3 && summaryOf(state);
+  return el(
+    "section.health",
+    { "aria-labelledby": "headline" },
+    el("h1", { id: "headline", "aria-live": "polite" }, lost ? lost.reason : headline(state)),
+    el("dl.facts", null, facts(state, samples)),
+    el(
+      "div.findings",
+      null,
+      el("p", { id: "summary", hidden: !summary }, summary),
+      el(
+        "ul",
+        { id: "problems" },
+        problems.map((one, index) => problem(one, index === problems.length - 1 && more)),
+        !problems.length && !lost && el("li.fine", null, el("span", null, CHECKED)),
+      ),
+    ),
+  );
+}
+
+function headline({ headline, groups }) {
+  if (!view.keyspace) return headline.text;
+  const paused = groups.filter((group) => !group.writable).length;
+  if (!groups.length) return `${view.keyspace} does not exist at this moment`;
+  if (!paused) return `All groups of ${view.keyspace} accept writes`;
+  return `${paused} of ${plural(groups.length, "group")} of ${view.keyspace} ${paused === 1 ? "does" : "do"} not accept writes`;
+}
+
+function summaryOf({ nodes, groups, failovers, time_ms }) {
+  const replicas = groups.flatMap((group) => group.replicas.map((replica) => ({ group, ...replica })));
+  const inSync = replicas.filter(({ group, node, reachable }) => reachable && group.in_sync.includes(node));
+  const last = failovers.length
+    ? `Last failover ${ago(time_ms - failovers[0].at_ms)}.`
+    : "No failover since the nodes started.";
+  return `${plural(nodes.length, "node")}, ${number(inSync.length)} of ${plural(replicas.length, "replica")} in sync. ${last}`;
+}
+
+function problem({ id, severity, what, effect, command, runbook }, more) {
+  const link = { href: `runbooks/${encodeURIComponent(runbook)}`, target: "_blank", rel: "noopener" };
+  return el(
+    "li",
+    { class: severity, "data-problem": id },
+    el(
+      "div",
+      null,
+      el("span.unseen", null, `${severity}: `),
+      el("b", null, what),
+      " ",
+      el("span", null, effect),
+      " ",
+      command && [el("code.command", null, command), " "],
+      runbook && [el("a", link, "Runbook"), " "],
+      more,
+    ),
+  );
+}
+
+function facts(state, samples) {
+  const paused = state.groups.filter((group) => group.paused_since_ms !== null);
+  const pause = state.time_ms - Math.min(...paused.map((group) => group.paused_since_ms));
+  const p99 = view.keyspace ? state.costs.find((row) => row.level === "write")?.p99_ms : state.sample.write_p99_ms;
+  const lost = sum(state.keyspaces, (keyspace) => keyspace.lost);
+  const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
+  return [
+    fact("rate", number(rate(state, samples)), "requests per second"),
+    paused.length
+      ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true)
+      : fact("latency", p99 == null ? "–" : duration(p99), "write latency, p99"),
+    fact("lost", `${number(lost)}${unknown ? " or more" : ""}`, "acknowledged writes lost", lost > 0),
+  ];
+}
+
+/** Acknowledged requests per second, over the 2 s before the state. */
+function rate({ time_ms, keyspaces }, samples) {
+  const recent = samples.filter((sample) => sample.time_ms <= time_ms && sample.time_ms > time_ms - 2000);
+  const requests = sum(recent, (sample) => sample.seconds * sum(keyspaces, ({ name }) => sample.keyspaces[name]?.ok));
+  return requests / (sum(recent, (sample) => sample.seconds) || 1);
+}
+
+function fact(id, text, name, bad) {
+  const [value, ...unit] = text.split(" ");
+  const figure = el("dd", { id: `fact-${id}` }, value, unit.length > 0 && el("small", null, ` ${unit.join(" ")}`));
+  return el("div", { class: bad && "bad" }, el("dt", null, name), figure);
+}

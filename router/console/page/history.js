@@ -1,0 +1,85 @@
+// The states of the last 10 minutes, and the keyspace filter.
+//
+// States are never modified, so they share what has not changed. All times are on the router's clock.
+
+import { hue } from "./format.js";
+
+export const HISTORY_MS = 600_000;
+/** The history holds about this many groups over all its states. Larger clusters keep fewer states. */
+const GROUP_BUDGET = 60_000;
+
+export class History {
+  /** The newest state, or null before the first event. */
+  live = null;
+  /** Earlier states, oldest first. */
+  states = [];
+  /** The request rates of every poll, oldest first. */
+  samples = [];
+  /** Times in which a node or the metadata store did not answer, in the format of the lab's faults. */
+  outages = [];
+
+  /** Applies a `state` or `change` event. */
+  apply(name, data) {
+    if (name === "state") this.#record(ordered(data));
+    else if (name === "change" && this.live) {
+      const [nodes, groups] = [merged(this.live.nodes, data.nodes), merged(this.live.groups, data.groups)];
+      this.#record(ordered({ ...this.live, ...data, nodes, groups }));
+    }
+  }
+
+  /** The newest state that is not later than `time`, or else the oldest state. */
+  at(time) {
+    return this.states.findLast((state) => state.time_ms <= time) ?? this.states[0];
+  }
+
+  #record(state) {
+    const time = state.time_ms;
+    if (this.live && (time < this.live.time_ms || state.cluster.id !== this.live.cluster.id)) {
+      [this.states, this.samples, this.outages] = [[], [], []];
+    }
+    this.live = state;
+    const spacing = (HISTORY_MS * state.groups.length) / GROUP_BUDGET;
+    if (time - (this.states.at(-1)?.time_ms ?? -Infinity) >= spacing) this.states.push(state);
+    if (state.sample.seconds > 0) this.samples.push({ time_ms: time, ...state.sample });
+    for (const entries of [this.states, this.samples]) {
+      while (entries[0]?.time_ms < time - HISTORY_MS) entries.shift();
+    }
+    this.#recordOutages(state);
+  }
+
+  #recordOutages({ time_ms, nodes, cluster }) {
+    const silent = nodes.filter((node) => !node.reachable);
+    const current = new Map(silent.map((node) => [`n${node.id} no answer`, node.down_since_ms ?? time_ms]));
+    if (!cluster.metadata) current.set("metadata store no answer", time_ms);
+    for (const outage of this.outages) {
+      if (outage.to_ms === null && !current.delete(outage.label)) outage.to_ms = time_ms;
+    }
+    for (const [label, from_ms] of current) this.outages.push({ label, from_ms, to_ms: null });
+    this.outages = this.outages.filter((outage) => (outage.to_ms ?? time_ms) > time_ms - HISTORY_MS);
+  }
+}
+
+function merged(elements, changed) {
+  if (!changed?.length) return elements;
+  const byId = new Map(changed.map((element) => [element.id, element]));
+  return elements.map((element) => byId.get(element.id) ?? element);
+}
+
+/** Sorts the keyspaces by creation, so that a new keyspace changes neither the places nor the colours of others. */
+function ordered(state) {
+  const keyspaces = state.keyspaces.toSorted((a, b) => a.groups[0] - b.groups[0]);
+  for (const { mode } of keyspaces) hue(mode);
+  return { ...state, keyspaces };
+}
+
+/** The part of a state that concerns one keyspace. An empty name selects everything. */
+export function filtered(state, name) {
+  if (!name) return state;
+  const lists = ["groups", "costs", "failovers", "certificates", "in_doubt"];
+  return {
+    ...state,
+    ...Object.fromEntries(lists.map((list) => [list, state[list].filter((one) => one.keyspace === name)])),
+    keyspaces: state.keyspaces.filter((keyspace) => keyspace.name === name),
+    problems: state.problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.includes(name)),
+  };
+}

@@ -1,0 +1,203 @@
+// The key browser. It reads only when the user asks, and shows the receipt of each read or write.
+
+import { get, post } from "./api.js";
+import { card, el, select } from "./dom.js";
+import { duration, nodeNames, number, printable, size } from "./format.js";
+import { change } from "./view.js";
+
+const PAGE_SIZE = 8;
+
+const browser = {
+  keyspace: null,
+  level: null,
+  prefix: "",
+  /** The `after` parameter of each page up to the current one. */
+  cursors: [null],
+  /** The response with the current page, or `{ error }`. */
+  page: null,
+  /** The chosen key. */
+  key: null,
+  /** The response of the last read or write, or `{ error }`. */
+  result: null,
+  /** The number of the latest request of each kind. Responses to earlier requests are ignored. */
+  latest: { page: 0, result: 0 },
+};
+
+const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
+
+/** `keyspaces` are those of the live state that pass the filter. With `writable`, the card has the lab's write form. */
+export function keys(keyspaces, writable) {
+  const keyspace = keyspaces.find(({ name }) => name === browser.keyspace) ?? keyspaces[0];
+  if (!keyspace) return card("keys", { title: "Keys" }, el("p.none", null, "No keyspace exists yet."));
+  if (keyspace.name !== browser.keyspace) open(keyspace);
+  const choose = (name) => {
+    open(keyspaces.find((one) => one.name === name));
+    change();
+  };
+  const tools = el(
+    "div.tools",
+    null,
+    select(
+      "keys-keyspace",
+      "Keyspace to browse",
+      keyspaces.map(({ name }) => [name, name]),
+      keyspace.name,
+      choose,
+    ),
+    select(
+      "keys-level",
+      "Read level",
+      keyspace.levels.map((level) => [level, level]),
+      browser.level,
+      setLevel,
+    ),
+  );
+  return card(
+    "keys",
+    { title: "Keys", note: "read when you ask, with a receipt", tools },
+    el("div.browser", null, el("div", null, searchForm(), keyList()), el("div", null, slip(), writable && writeForm())),
+  );
+}
+
+function open({ name, levels, default_level }) {
+  const level = levels.includes(default_level) ? default_level : levels[0];
+  Object.assign(browser, { keyspace: name, level, prefix: "", page: null, key: null, result: null });
+  browser.latest.result += 1;
+  list([null]);
+}
+
+function setLevel(level) {
+  browser.level = level;
+  if (browser.key) read(browser.key);
+}
+
+/** Stores the response or the error in `browser[field]`, unless a later request has replaced this one. */
+async function request(field, response) {
+  const id = ++browser.latest[field];
+  const outcome = await response.catch((error) => ({ error: error.message }));
+  if (id !== browser.latest[field]) return false;
+  browser[field] = outcome;
+  change();
+  return !outcome.error;
+}
+
+async function list(cursors) {
+  const { keyspace, level, prefix } = browser;
+  browser.cursors = cursors;
+  const parameters = { keyspace, level, prefix: base64(prefix), after: cursors.at(-1), limit: PAGE_SIZE };
+  const listed = await request("page", get("keys", parameters));
+  if (listed && !browser.key && browser.page.rows.length) read(browser.page.rows[0].key);
+}
+
+function read(key) {
+  Object.assign(browser, { key, result: null });
+  request("result", get("value", { keyspace: browser.keyspace, level: browser.level, key: key.base64 }));
+}
+
+async function write(key, value) {
+  Object.assign(browser, { key: { text: key, base64: base64(key) }, result: null });
+  const written = post("write", { keyspace: browser.keyspace, key, value });
+  const result = written.then(({ receipt }) => ({ receipt, value: { text: value }, written: true }));
+  if (await request("result", result)) list(browser.cursors);
+}
+
+function form(name, submit, ...children) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    submit(Object.fromEntries(new FormData(event.target)));
+  };
+  return el("form.fields", { id: name, key: browser.keyspace, onsubmit }, children);
+}
+
+function field(name, label, required) {
+  return el("input", {
+    name,
+    "aria-label": label,
+    placeholder: label,
+    required,
+    maxlength: 1024,
+    autocomplete: "off",
+    spellcheck: "false",
+  });
+}
+
+function searchForm() {
+  const search = ({ prefix }) => {
+    Object.assign(browser, { prefix, key: null, result: null });
+    list([null]);
+  };
+  return form("search", search, field("prefix", "Key prefix"), el("button.quiet", { type: "submit" }, "List"));
+}
+
+function writeForm() {
+  const fields = [field("key", "Key", true), field("value", "Value")];
+  return form("write", ({ key, value }) => write(key, value), fields, el("button.quiet", { type: "submit" }, "Write"));
+}
+
+function keyList() {
+  const { page, cursors } = browser;
+  if (!page) return el("p.none", null, "Reading.");
+  if (page.error) return el("p.bad", null, page.error);
+  if (!page.rows.length) return el("p.none", null, "No key found.");
+  const entry = ({ key, value }) => {
+    const attributes = { "aria-current": key.base64 === browser.key?.base64 && "true", onclick: () => read(key) };
+    return el(
+      "li",
+      null,
+      el("button", attributes, el("code", null, printable(key)), el("span", null, printable(value))),
+    );
+  };
+  return [
+    el("ul", { id: "key-list" }, page.rows.map(entry)),
+    el(
+      "div.pages",
+      null,
+      el("button.link", { off: cursors.length === 1, onclick: () => list(cursors.slice(0, -1)) }, "Previous"),
+      el("button.link", { off: !page.next, onclick: () => list([...cursors, page.next]) }, "Next"),
+    ),
+  ];
+}
+
+function slip() {
+  const { key, result } = browser;
+  const content = () => {
+    if (!key) return el("p", null, "Choose a key to see its value and the receipt of the read.");
+    if (!result) return [el("div.subject", null, printable(key)), el("p", null, "Waiting for the response.")];
+    if (result.error) return [el("div.subject", null, printable(key)), el("p.bad", null, result.error)];
+    const { value, receipt, written } = result;
+    const shown = el(
+      "div.value",
+      { tabindex: 0, role: "group", "aria-label": "Value" },
+      value ? printable(value) : "no value",
+    );
+    return [el("div.subject", null, printable(key)), shown, receiptLines(receipt, value, written)];
+  };
+  return el("div.slip", { id: "receipt", "aria-live": "polite" }, content());
+}
+
+function receiptLines(receipt, value, written) {
+  const lines = (name, pairs) =>
+    el(
+      name,
+      null,
+      pairs.filter(([, text]) => text).map(([term, text]) => [el("dt", null, term), el("dd", null, text)]),
+    );
+  const staleness = receipt.staleness_us == null ? "not bounded" : duration(receipt.staleness_us / 1000);
+  const total = written
+    ? [receipt.durable ? "on disk at" : "in memory at", nodeNames(receipt.acknowledged_by)]
+    : ["stale at most", staleness];
+  return [
+    lines("dl", [
+      ["size", value?.truncated && size(value.length)],
+      ["asked", receipt.asked],
+      ["achieved", receipt.achieved],
+      ["served by", `n${receipt.replica}, ${receipt.role}`],
+      ["group", `g${receipt.group}, epoch ${receipt.epoch}`],
+      ["index", number(receipt.index)],
+      ["proof", receipt.staleness_basis?.replaceAll("_", " ")],
+      ["rounds", String(receipt.rounds)],
+      ["elapsed", duration(receipt.elapsed_us / 1000)],
+    ]),
+    lines("dl.total", [total]),
+  ];
+}

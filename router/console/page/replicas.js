@@ -1,0 +1,201 @@
+// The matrix of nodes and groups, and the explanation of the chosen group.
+
+import { card, el, icon } from "./dom.js";
+import { nodeControls } from "./faults.js";
+import { age, hue, keyspaceLabel, nodeNames, number, plural } from "./format.js";
+import { change, view } from "./view.js";
+
+/** With more groups, cells are squares without text. */
+const MAX_LABELLED = 16;
+/** With more groups, only groups with a problem get a column. */
+const MAX_COLUMNS = 200;
+/** An in-sync replica shows its lag from this many entries. Less is normal under load. */
+const VISIBLE_LAG = 10;
+
+const LEGEND = [
+  ["primary", "primary, with its epoch"],
+  ["backup", "in sync"],
+  ["learner", "catching up"],
+  ["gone", "no answer"],
+];
+
+const STATES = {
+  no_primary: "It has no primary and accepts no writes.",
+  no_majority: "It has no majority and accepts no writes.",
+  needs_forced_start: "Its replicas have lost their data. It waits for a forced start.",
+  below_minimum: "It has too few replicas in sync and accepts no writes.",
+  waiting: "Its writes wait for a silent replica.",
+};
+
+/** `width` is the room inside the card in pixels. `locked` disables the controls of the lab. */
+export function replicas(state, width, locked) {
+  const legend = el(
+    "ul.legend",
+    null,
+    LEGEND.map(([look, text]) => el("li", null, el("i.key", { class: look }), text)),
+  );
+  const header = { title: "Replicas", tools: legend };
+  const summarised = state.groups.length > MAX_COLUMNS;
+  const groups = summarised ? state.groups.filter(hasProblem).slice(0, MAX_COLUMNS) : state.groups;
+  const columns = state.keyspaces.flatMap(({ name }) => groups.filter((group) => group.keyspace === name));
+  const chosen = columns.find((group) => group.id === view.group) ?? columns[0];
+  const step = (by) => change({ group: columns.at((columns.indexOf(chosen) + by) % columns.length).id });
+  const room = width < 560 ? width : width - (state.lab ? 188 : 120);
+  const dense = columns.length > MAX_LABELLED;
+  const look = !chosen ? "nodes-only" : dense ? "dense" : room / columns.length < 56 ? "brief" : "";
+  const tables = chunks(columns, dense ? Math.floor(room / 11) : MAX_LABELLED);
+  return card(
+    "replicas",
+    header,
+    el("div.counts", { hidden: !summarised }, summarised && counts(state)),
+    el(
+      "div.matrix",
+      { class: look },
+      tables.map((part) => table(state, part, tables[0].length, view.group, locked)),
+    ),
+    el("div.detail", null, chosen ? detail(chosen, step) : el("p", null, empty(summarised))),
+  );
+}
+
+function empty(summarised) {
+  if (summarised) return `With more than ${MAX_COLUMNS} groups, only groups with a problem get a column.`;
+  return ["No keyspace exists yet. Create one with ", el("code.command", null, "fulcrum keyspace create NAME")];
+}
+
+function hasProblem({ writable, replicas, in_sync }) {
+  return !writable || replicas.some(({ reachable, silent, node }) => !reachable || silent || !in_sync.includes(node));
+}
+
+/** Splits the columns into parts of equal length, each with at most `limit` columns. */
+function chunks(columns, limit) {
+  const count = Math.max(1, Math.ceil(columns.length / limit));
+  const length = Math.ceil(columns.length / count);
+  return Array.from({ length: count }, (_, index) => columns.slice(index * length, (index + 1) * length));
+}
+
+function counts({ keyspaces, groups }) {
+  return keyspaces.map((keyspace) => {
+    const own = groups.filter((group) => group.keyspace === keyspace.name);
+    const troubled = own.filter(hasProblem).length;
+    const verdict = troubled ? el("span.bad", null, `${number(troubled)} with a problem`) : "all in sync";
+    return [keyspaceLabel(keyspace), el("span", null, `${plural(own.length, "group")}, `, verdict)];
+  });
+}
+
+/** One row per node. Every row has the same sets of columns, one set per keyspace, so that they line up. */
+function table(state, columns, fullLength, chosen, locked) {
+  const sets = state.keyspaces
+    .map((keyspace) => ({ keyspace, groups: columns.filter((group) => group.keyspace === keyspace.name) }))
+    .filter(({ groups }) => groups.length);
+  const row = (attributes, first, content) =>
+    el(
+      "div.row",
+      { role: "row", ...attributes },
+      first,
+      sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), "--columns": set.groups.length }, content(set))),
+      columns.length < fullLength && el("div.set", { "--columns": fullLength - columns.length }),
+    );
+  const corner = (text) => el("span.corner", { role: "columnheader" }, el("span.unseen", null, text));
+  const heading = ({ keyspace, groups }) =>
+    el("span.over", { role: "columnheader", "aria-colspan": groups.length }, keyspaceLabel(keyspace));
+  const name = (group) =>
+    el("span.name", { role: "columnheader", class: !group.writable && "bad" }, el("span", null, `g${group.id}`));
+  const cells = (node) => (set) => set.groups.map((group) => cell(group, node.id, group.id === chosen));
+  return el(
+    "div.table",
+    { role: "table", "aria-label": "Replicas by node and group" },
+    columns.length > 0 && row({ class: "keyspaces" }, corner("Keyspace"), heading),
+    columns.length > 0 && row({ class: "names" }, corner("Node"), ({ groups }) => groups.map(name)),
+    state.nodes.map((node) =>
+      row({ "data-node": node.id }, nodeHeader(node, state.lab, locked, columns.length ? "" : "answers"), cells(node)),
+    ),
+  );
+}
+
+/** `fallback` follows the name of a node about which nothing else is known. */
+function nodeHeader(node, lab, locked, fallback) {
+  const faults = lab?.nodes.find(({ id }) => id === node.id);
+  const words = [
+    { down: "killed", paused: "paused" }[faults?.state],
+    !node.reachable && "no answer",
+    node.disk_healthy === false && "disk failed",
+    faults?.clock_s && `${faults.clock_s < 0 ? "−" : "+"}${age(Math.abs(faults.clock_s) * 1000)}`,
+    node.draining && "draining",
+    node.zone && `zone ${node.zone}`,
+  ].find(Boolean);
+  return el(
+    "div.node",
+    { role: "rowheader", class: !node.reachable && "down" },
+    el("b", { title: node.error || node.address }, `n${node.id}`),
+    el("span.zone", null, words || fallback),
+    faults && nodeControls(faults, locked),
+  );
+}
+
+function cell(group, node, chosen) {
+  const replica = group.replicas.find((one) => one.node === node);
+  if (!replica) return el("span.cell.none", { role: "cell" });
+  const { look, text, brief, meaning } = appearance(group, replica);
+  const attributes = {
+    role: "cell",
+    class: chosen ? `${look} chosen` : look,
+    title: `g${group.id} on n${node}: ${meaning ?? text}`,
+    "data-group": group.id,
+    "data-brief": brief,
+    onclick: () => change({ group: group.id }),
+  };
+  return el("span.cell", attributes, el("span", null, text));
+}
+
+/** The style of a cell, its text, the text for narrow cells, and the explanation. */
+function appearance(group, { node, role, epoch, reachable, silent, lag_entries }) {
+  const leads = group.primary === node;
+  const behind = { text: `−${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
+  if (!reachable) return { look: leads ? "gone failed" : "gone", text: "down", brief: "×", meaning: "no answer" };
+  if (leads && group.ready) {
+    return {
+      look: "primary",
+      text: `epoch ${group.epoch}`,
+      brief: `e${group.epoch}`,
+      meaning: `primary in epoch ${group.epoch}`,
+    };
+  }
+  if (role === "primary") {
+    return {
+      look: "gone failed",
+      text: `epoch ${epoch}`,
+      brief: `e${epoch}`,
+      meaning: `primary of epoch ${epoch}, does not serve`,
+    };
+  }
+  if (!group.ready) return { look: "backup waiting", text: "waits", brief: "…", meaning: "waits for a primary" };
+  if (silent) return { look: "gone", text: "silent", brief: "?", meaning: "does not answer its primary" };
+  if (!group.in_sync.includes(node)) return { look: "learner", ...behind, meaning: `catching up, ${behind.meaning}` };
+  return lag_entries >= VISIBLE_LAG ? { look: "backup", ...behind } : { look: "backup", text: "in sync" };
+}
+
+function detail(group, step) {
+  const inSync = group.replicas.filter(({ node, reachable }) => reachable && group.in_sync.includes(node));
+  const others = group.replicas.filter((replica) => !inSync.includes(replica));
+  const commit = Math.max(0, ...group.replicas.map((replica) => replica.commit_index));
+  const sentences = [
+    group.ready ? `n${group.primary} leads in epoch ${group.epoch}.` : `its last epoch is ${group.epoch}.`,
+    STATES[group.state],
+    inSync.length && `In sync: ${nodeNames(inSync.map(({ node }) => node))}.`,
+    ...others.map((replica) => `n${replica.node}: ${appearance(group, replica).meaning}.`),
+    `Commit index ${number(commit)}.`,
+  ];
+  const button = (label, by, path) =>
+    el("button.icon", { "aria-label": label, title: label, onclick: () => step(by) }, icon(path));
+  return [
+    el(
+      "p",
+      { id: "detail" },
+      el("b", null, `g${group.id}`),
+      ` of ${group.keyspace}: `,
+      sentences.filter(Boolean).join(" "),
+    ),
+    button("Previous group", -1, "M12 5l-5 5 5 5"),
+    button("Next group", 1, "M8 5l5 5-5 5"),
+  ];
+}

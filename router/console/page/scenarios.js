@@ -1,0 +1,124 @@
+// The lab's scenarios: the chosen one with its steps and result, and the list of all.
+
+import { card, el, icon } from "./dom.js";
+import { showMoment } from "./timeline.js";
+import { change, control, view } from "./view.js";
+
+const PLAY = "M6 4l10 6-10 6z";
+const VERDICTS = {
+  shown: "Result",
+  not_shown: "The effect did not appear",
+  guarantee_broken: "A guarantee was broken",
+};
+
+export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
+
+const showsNotes = () => Boolean(view.expanded.notes);
+const toggleNotes = () => change({ expanded: { ...view.expanded, notes: !showsNotes() } });
+
+function chosenScenario(lab) {
+  const id = isPlaying(lab) ? lab.run.id : (view.scenario ?? lab.run?.id);
+  return lab.scenarios.find((scenario) => scenario.id === id) ?? lab.scenarios[0];
+}
+
+function choose(id) {
+  change({ scenario: id });
+  document.getElementById("scenario").scrollIntoView({ block: "nearest" });
+}
+
+function play(id) {
+  change({ moment: null, chartEnd: null, keyspace: "" });
+  choose(id);
+  control(`scenarios/${id}`);
+}
+
+/**
+ * The chosen scenario. It shows the latest run even while the page shows a past moment, because its steps lead to
+ * those moments. `busy` disables the start of a run.
+ */
+export function scenario(history, busy) {
+  const { lab } = history.live;
+  const { id, title, concept, text, steps } = chosenScenario(lab);
+  const run = lab.run?.id === id ? lab.run : null;
+  const playing = isPlaying(lab);
+  const button = el(
+    "button.play",
+    { off: busy, onclick: () => play(id) },
+    icon(PLAY),
+    playing ? "Playing" : run ? "Play again" : "Play",
+  );
+  const outcome = run?.outcome;
+  return el(
+    "section.card",
+    { id: "scenario", key: "scenario", "data-scenario": id },
+    el("header", null, el("h2", null, title), el("span.concept", null, concept)),
+    el("p.story", null, withCode(text)),
+    el("div.start", null, button, el("code", null, `fulcrum lab run ${id}`)),
+    el(
+      "div",
+      { role: "status" },
+      playing && !run.steps.length && el("p.note", null, "The lab first heals all faults."),
+      outcome &&
+        el(
+          "p.result",
+          { "data-verdict": outcome.verdict },
+          el("b", null, `${VERDICTS[outcome.verdict]}: `),
+          withCode(outcome.text),
+        ),
+    ),
+    el(
+      "ol.steps",
+      null,
+      steps.map((step, index) => stepOf(step, index, run, history)),
+    ),
+    run &&
+      el(
+        "button.link.more",
+        { onclick: toggleNotes, "aria-expanded": String(showsNotes()) },
+        `${showsNotes() ? "Hide" : "Show"} measurements`,
+      ),
+  );
+}
+
+/** Shows the parts of a text between backticks as code, and keeps numbers on one line with their units. */
+function withCode(text) {
+  const parts = text.replace(/(\d) (ms|s|h)\b/g, "$1\u00a0$2").split("`");
+  return parts.map((part, index) => (index % 2 ? el("code", null, part) : part));
+}
+
+function stepOf(text, index, run, history) {
+  const begun = run?.steps[index];
+  if (!begun) return el("li", null, el("div", null, withCode(text)));
+  const current = !run.outcome && index === run.steps.length - 1;
+  const seconds = `${(begun.at_ms / 1000).toFixed(1)} s`;
+  // The effect of a step is visible at its end.
+  const end = run.began_ms + (run.steps[index + 1]?.at_ms ?? run.took_ms);
+  const label = `${seconds}: show the page at the end of this step`;
+  return el(
+    "li",
+    { class: current ? "current" : "done", "aria-current": current && "step" },
+    el("div", null, withCode(text), showsNotes() && begun.notes.map((note) => el("small", null, withCode(note)))),
+    el(
+      "button.link",
+      { title: label, "aria-label": label, off: current, onclick: () => showMoment(end, history) },
+      seconds,
+    ),
+  );
+}
+
+/** All scenarios, in the order of the book's chapters. */
+export function catalogue(lab, busy) {
+  const chosen = chosenScenario(lab);
+  const entry = ({ id, title, concept }) =>
+    el(
+      "li",
+      { "aria-current": id === chosen.id && "true" },
+      el("button.title", { off: isPlaying(lab), onclick: () => choose(id) }, title, el("span.concept", null, concept)),
+      el(
+        "button.icon",
+        { "aria-label": `Play: ${title}`, title: "Play", "data-play": id, off: busy, onclick: () => play(id) },
+        icon(PLAY),
+      ),
+    );
+  return card("catalogue", { title: "All scenarios" }, el("ol", null, lab.scenarios.map(entry)));
+}

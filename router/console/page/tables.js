@@ -1,0 +1,115 @@
+// The tables of the page: costs by keyspace and level, transactions in doubt, and sizes.
+
+import { card, el } from "./dom.js";
+import { shortened } from "./expand.js";
+import { duration, keyspaceLabel, limit, list, number, percent, plural, sentence, size } from "./format.js";
+
+const levelName = (level) => level.split(":")[0];
+
+function table(name, columns, rows) {
+  const head = el(
+    "thead",
+    null,
+    el(
+      "tr",
+      null,
+      columns.map((column) => el("th", { scope: "col" }, column)),
+    ),
+  );
+  return el("table", { class: name }, head, el("tbody", null, rows));
+}
+
+function row(title, cells, attributes) {
+  return el(
+    "tr",
+    attributes,
+    el("th", { scope: "row" }, title),
+    cells.map((cell) => el("td", null, cell)),
+  );
+}
+
+/** One row per keyspace, with one column for writes and one for each read level. */
+export function costs(state) {
+  const header = {
+    title: "What each choice costs",
+    note: "median latency and rate of the last 5 s, share answered and staleness of the last minute",
+  };
+  if (!state.keyspaces.length) return card("costs", header, el("p.none", null, "No keyspace exists yet."));
+  const widestFirst = state.keyspaces.toSorted((a, b) => b.levels.length - a.levels.length);
+  const levels = [...new Set(widestFirst.flatMap((keyspace) => keyspace.levels.map(levelName)))];
+  const [keyspaces, more] = shortened("costs", state.keyspaces, 8);
+  const title = (level) => (level === "write" ? "Writes" : `${sentence(level)} reads`);
+  const rows = keyspaces.map((keyspace) => {
+    const cells = ["write", ...levels].map((level) => {
+      const measured = state.costs.find((one) => one.keyspace === keyspace.name && one.level === level);
+      return el("td", { "data-label": title(level) }, cost(keyspace, level, measured));
+    });
+    return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace)), cells);
+  });
+  return card("costs", header, table("costs", ["Keyspace", ...["write", ...levels].map(title)], rows), more);
+}
+
+function cost(keyspace, level, measured) {
+  const line = (text, bad) => el("small", { class: bad && "bad" }, text);
+  const losses = line(`${number(keyspace.lost)}${keyspace.lost_unknown ? " or more" : ""} lost`, keyspace.lost > 0);
+  if (level !== "write" && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
+  if (measured?.answered == null) return [el("span.none", null, "no requests"), level === "write" && losses];
+  const { rate, p50_ms, p99_ms, answered, stale_ms } = measured;
+  return [
+    el(
+      "div",
+      null,
+      p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, `p99 ${duration(p99_ms)}`)],
+    ),
+    line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
+    level === "write" ? losses : line(staleness(level === "linearizable" ? 0 : stale_ms)),
+  ];
+}
+
+function staleness(ms) {
+  if (ms === null) return "no staleness bound";
+  if (ms < 0) return "over 10 s stale";
+  return ms === 0 ? "never stale" : `≤ ${limit(ms)} stale`;
+}
+
+export function inDoubt(state) {
+  const [transactions, more] = shortened("in-doubt", state.in_doubt, 4);
+  const entry = ({ id, group, keyspace, home, participants, age_ms, locked_keys }) => {
+    const sentences = [
+      `g${group} of ${keyspace} locks ${plural(locked_keys, "key")}.`,
+      home !== null && `Home group: g${home}.`,
+      participants.length > 0 && `Participants: ${list(participants.map((participant) => `g${participant}`))}.`,
+    ];
+    return el(
+      "li",
+      null,
+      el("div.line", null, el("code", null, id), el("time", null, duration(age_ms))),
+      el("p.note", null, sentences.filter(Boolean).join(" ")),
+    );
+  };
+  return card(
+    "in-doubt",
+    { title: "Transactions in doubt", note: "prepared, decision not known yet" },
+    transactions.length ? el("ul.records", null, transactions.map(entry)) : el("p.none", null, "None."),
+    more,
+  );
+}
+
+export function sizes(state) {
+  const [keyspaces, more] = shortened("sizes", state.keyspaces, 8);
+  const keyspaceRow = (one) =>
+    row(keyspaceLabel(one), [number(one.groups.length), number(one.keys), size(one.bytes)], {
+      "data-keyspace": one.name,
+    });
+  const nodeRow = ({ id, primaries, replicas, disk }) =>
+    row(el("b", null, `n${id}`), [number(primaries), number(replicas), disk ? size(disk.free_bytes) : "–"], {
+      "data-node": id,
+    });
+  return card(
+    "sizes",
+    { title: "Size", note: "data counts one copy" },
+    keyspaces.length > 0 && table("sizes", ["Keyspace", "Groups", "Keys", "Data"], keyspaces.map(keyspaceRow)),
+    more,
+    table("sizes", ["Node", "Primaries", "Replicas", "Free disk"], state.nodes.map(nodeRow)),
+  );
+}

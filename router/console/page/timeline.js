@@ -1,0 +1,262 @@
+// The chart of acknowledged requests with faults and pauses, and the slider that moves the page to a past moment.
+
+import { card, el, segments } from "./dom.js";
+import { age, hue, list, number, plural, sum } from "./format.js";
+import { HISTORY_MS } from "./history.js";
+import { change, view } from "./view.js";
+
+const MAX_LANES = 6;
+/** The height of the row of fault labels, in pixels. */
+const TOP = 14;
+/** The height of the text between two lanes. */
+const GAP = 24;
+/** The estimated width of a character of a label. */
+const CHARACTER = 6.7;
+/** A curve has at most this many points. */
+const POINTS = 120;
+/** The chart covers at least this time. */
+const MIN_LENGTH_MS = 20_000;
+/** The resolution of the slider. */
+const STEP_MS = 250;
+/** A shorter pause without a failover gets a mark but no label. */
+const LABELLED_PAUSE_MS = 600;
+
+/** Shows a past moment on the whole page. The chart stands still meanwhile, and grows if it lacks the moment. */
+export function showMoment(moment, history) {
+  const chartEnd = Math.max(view.chartEnd ?? history.live.time_ms, moment);
+  const chartMs = chartEnd - moment > view.chartMs ? HISTORY_MS : view.chartMs;
+  change({ moment: Math.max(moment, history.states[0].time_ms), chartEnd, chartMs });
+}
+
+export const showLive = () => change({ moment: null, chartEnd: null });
+
+/** `width` is the room inside the card in pixels. */
+export function timeline(state, history, width) {
+  const end = view.chartEnd ?? history.live.time_ms;
+  // The chart grows with the history, so that a new page is not mostly empty.
+  const recorded = Math.ceil((end - history.states[0].time_ms) / STEP_MS) * STEP_MS;
+  const length = Math.min(view.chartMs, Math.max(MIN_LENGTH_MS, recorded));
+  const start = end - length;
+  const x = (time) => Math.round(Math.max(0, Math.min(1, (time - start) / length)) * width * 10) / 10;
+  const spans = [
+    [60_000, "1 min"],
+    [HISTORY_MS, "10 min"],
+  ];
+  const tools = el(
+    "div.tools",
+    null,
+    segments("Time span", spans, view.chartMs, (chartMs) => change({ chartMs })),
+  );
+  return card(
+    "timeline",
+    { title: "Acknowledged requests", note: "per second, through this router", tools },
+    chart(state, history, { start, end, width, x }),
+    slider(history, end, length),
+  );
+}
+
+function slider(history, end, length) {
+  const value = view.moment === null ? 0 : view.moment - end;
+  const move = ({ target }) =>
+    Number(target.value) === 0 ? showLive() : showMoment(end + Number(target.value), history);
+  return el("input", {
+    id: "moment",
+    type: "range",
+    min: -length,
+    max: 0,
+    step: STEP_MS,
+    value: String(value),
+    "aria-label": "Moment that the page shows",
+    "aria-valuetext": value ? `${(-value / 1000).toFixed(1)} seconds before the end of the chart` : "live",
+    oninput: move,
+  });
+}
+
+function chart(state, history, scale) {
+  const { start, end, width, x } = scale;
+  const samples = history.samples.filter((sample) => sample.time_ms >= start && sample.time_ms <= end);
+  const keyspaces = busiest(state.keyspaces, samples);
+  const height = keyspaces.length > 2 ? 31 : 58;
+  const bottom = TOP + Math.max(1, keyspaces.length) * (height + GAP);
+  const omitted = state.keyspaces.length - keyspaces.length;
+  const faults = (history.live.lab?.faults ?? history.outages).map((fault) => ({
+    from: fault.from_ms,
+    to: fault.to_ms ?? history.live.time_ms,
+    label: fault.label,
+  }));
+  const lanes = keyspaces.map((keyspace, index) => {
+    const base = TOP + (index + 1) * (height + GAP);
+    return lane(keyspace, samples, pauses(keyspace.name, samples, history.live), { ...scale, base, height });
+  });
+  const drawing = el(
+    "svg",
+    {
+      viewBox: `0 0 ${width} ${bottom + 20}`,
+      role: "img",
+      "aria-label": "Acknowledged requests per second by keyspace",
+    },
+    el("g", null, bands(faults, scale, bottom)),
+    el("path.cursor", { d: view.moment !== null && `M${x(view.moment)} ${TOP}V${bottom + 4}` }),
+    el("g", null, lanes),
+    el("g", null, axis(scale, history.live.time_ms, bottom + 17)),
+  );
+  const note = omitted > 0 && el("p.note", null, `The keyspace filter shows the other ${plural(omitted, "keyspace")}.`);
+  return el("div.chart", null, drawing, note);
+}
+
+/** The keyspaces with the most requests, in their usual order. */
+function busiest(keyspaces, samples) {
+  if (keyspaces.length <= MAX_LANES) return keyspaces;
+  const totals = new Map(keyspaces.map((one) => [one, sum(samples, (sample) => sample.keyspaces[one.name]?.ok)]));
+  const top = keyspaces.toSorted((a, b) => totals.get(b) - totals.get(a)).slice(0, MAX_LANES);
+  return keyspaces.filter((keyspace) => top.includes(keyspace));
+}
+
+/** Joins time spans that overlap or are at most `slack` apart. Each result lists its `parts`. */
+function joined(spans, slack) {
+  const results = [];
+  for (const span of spans.toSorted((a, b) => a.from - b.from)) {
+    const last = results.at(-1);
+    if (last && span.from <= last.to + slack) {
+      last.to = Math.max(last.to, span.to);
+      last.parts.push(span);
+    } else results.push({ from: span.from, to: span.to, parts: [span] });
+  }
+  return results;
+}
+
+/**
+ * Places labels from right to left, between `left` and `right`. Each span has `texts` of decreasing length, and gets
+ * the first one that has room. A label begins at its span, unless it would leave the chart there.
+ */
+function labels(name, spans, y, left, { width, x }) {
+  let right = width;
+  return spans.toReversed().map(({ from, texts }) => {
+    const start = Math.max(left, x(from));
+    const room = right - (right === width ? left : start);
+    const text = texts.find((one) => one.length * CHARACTER <= room);
+    if (!text) return null;
+    const at = Math.min(start, width - text.length * CHARACTER);
+    right = at - 10;
+    return el(name, at < start ? { x: width, y, "text-anchor": "end" } : { x: at, y }, text);
+  });
+}
+
+function bands(faults, { start, end, width, x }, bottom) {
+  const visible = joined(
+    faults.filter(({ from, to }) => to > start && from < end),
+    0,
+  );
+  const spans = visible.map((span) => {
+    const names = [...new Set(span.parts.map((part) => part.label))];
+    const short = names.length > 1 ? `${names[0]}, …` : names[0];
+    return { ...span, names, texts: [names.length > 3 ? short : names.join(", "), short] };
+  });
+  const band = ({ from, to, names }) => {
+    const box = { x: x(from), y: TOP - 2, width: Math.max(2, x(to) - x(from)), height: bottom - TOP + 2 };
+    return el("rect.fault", box, el("title", null, names.join(", ")));
+  };
+  return [spans.map(band), labels("text.fault-text", spans, 7, 0, { width, x })];
+}
+
+/** The times in which groups of a keyspace accepted no writes, from the polls and from the recorded failovers. */
+function pauses(name, samples, { failovers, certificates }) {
+  const polled = samples
+    .filter((sample) => sample.keyspaces[name]?.paused.length)
+    .map(({ time_ms, seconds, keyspaces }) => ({
+      from: time_ms - seconds * 1000,
+      to: time_ms,
+      groups: keyspaces[name].paused,
+    }));
+  const recorded = failovers
+    .filter((failover) => failover.keyspace === name)
+    .map((failover) => ({
+      from: failover.at_ms - failover.pause_ms,
+      to: failover.at_ms,
+      groups: [failover.group],
+      failover,
+    }));
+  return joined([...polled, ...recorded], 300).map(({ from, to, parts }) => {
+    const groups = [...new Set(parts.flatMap((part) => part.groups))].sort((a, b) => a - b);
+    const ended = parts.map((part) => part.failover).filter(Boolean);
+    const losses = certificates.filter((one) =>
+      ended.some(({ group, epoch }) => one.group === group && one.new_epoch === epoch),
+    );
+    const lost = sum(losses, (certificate) => certificate.acknowledged_lost);
+    const unknown = losses.some((certificate) => !certificate.extent_known);
+    const continues = to === samples.at(-1)?.time_ms;
+    const loss = unknown ? ", loss not known yet" : ended.length && !continues ? `, ${plural(lost, "write")} lost` : "";
+    // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
+    const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
+    const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
+    const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map((id) => `g${id}`));
+    const seconds = `${(ms / 1000).toFixed(1)} s`;
+    const texts = [`${subject} paused ${seconds}${loss}`, `paused ${seconds}${loss}`, `${seconds}${loss}`, seconds];
+    return { from, to, texts, labelled: ended.length > 0 || ms >= LABELLED_PAUSE_MS };
+  });
+}
+
+/** The mean rates of equal time spans, as runs of points. A new run begins where the page received no events. */
+function curves(name, samples, length) {
+  const span = Math.ceil(length / POINTS / 500) * 500;
+  const runs = [];
+  let previous = -Infinity;
+  for (const { time_ms, seconds, keyspaces } of samples) {
+    if (time_ms - seconds * 1000 > previous + 1500) runs.push([]);
+    previous = time_ms;
+    const [run, slot] = [runs.at(-1), Math.floor(time_ms / span)];
+    if (run.at(-1)?.slot !== slot) run.push({ slot, requests: 0, seconds: 0 });
+    const point = run.at(-1);
+    point.requests += (keyspaces[name]?.ok ?? 0) * seconds;
+    point.seconds += seconds;
+    Object.assign(point, { time: time_ms, rate: point.requests / point.seconds });
+  }
+  return runs;
+}
+
+/** The rate at the top of a lane. Short bursts are clipped, because they would flatten the rest of the curve. */
+function ceiling(rates) {
+  const busy = rates.filter((rate) => rate > 0).sort((a, b) => a - b);
+  return busy.length ? Math.min(busy.at(-1), 1.5 * busy[Math.floor(busy.length * 0.9)]) : 1;
+}
+
+function lane({ name, mode }, samples, allPauses, { start, end, width, x, base, height }) {
+  const runs = curves(name, samples, end - start);
+  const top = ceiling(runs.flat().map((point) => point.rate));
+  const level = (rate) => (base - Math.min(1, rate / top) * (height - 2)).toFixed(1);
+  const points = (run) => run.map(({ time, rate }) => `${x(time)} ${level(rate)}`).join("L");
+  const visible = allPauses.filter(({ from, to }) => to > start && from < end);
+  const y = base - height - 4;
+  const shown = runs.flat().findLast((point) => point.time <= (view.moment ?? end));
+  const rate = width < 560 ? "" : `, ${number(shown?.rate ?? 0)}/s`;
+  const titleEnd = (name.length + mode.length + rate.length + 3) * CHARACTER;
+  const mark = ({ from, to, texts }) =>
+    el("path.pause", { d: `M${x(from)} ${base}H${Math.max(x(to), x(from) + 2)}` }, el("title", null, texts[0]));
+  return el(
+    "g",
+    { class: hue(mode), "data-lane": name },
+    el("path.area", { d: runs.map((run) => `M${x(run[0].time)} ${base}L${points(run)}V${base}Z`).join("") }),
+    el("path.grid", { d: `M0 ${base + 0.5}H${width}` }),
+    el("path.curve", { d: runs.map((run) => `M${points(run)}`).join("") }),
+    el("text", { x: 0, y }, el("tspan.label", null, name), ` ${mode}${rate}`),
+    visible.map(mark),
+    labels(
+      "text.pause-text",
+      visible.filter((pause) => pause.labelled),
+      y,
+      titleEnd,
+      { width, x },
+    ),
+  );
+}
+
+function axis({ start, end, width, x }, now, y) {
+  const steps = [5000, 15_000, 30_000, 60_000, 120_000, 300_000];
+  const step = steps.find((ms) => (end - start) / ms <= (width < 560 ? 3 : 6)) ?? HISTORY_MS;
+  return Array.from({ length: Math.floor((end - start) / step) + 1 }, (_, index) => {
+    const time = end - index * step;
+    const anchor = index === 0 ? "end" : x(time) < 30 ? "start" : "middle";
+    const before = now - time < 120_000 ? `${Math.round((now - time) / 1000)} s` : age(now - time);
+    return el("text", { x: x(time), y, "text-anchor": anchor }, time === now ? "now" : `${before} ago`);
+  });
+}

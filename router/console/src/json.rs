@@ -1,0 +1,60 @@
+//! The JSON forms of keys, values and receipts.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use fulcrum_common::wire::types::micros;
+use fulcrum_types::Receipt;
+use serde_json::{Value, json};
+
+/// The first `limit` bytes of a key or value, as base64. The field `text` is added if these bytes are UTF-8, apart from
+/// a last character that the limit has split.
+#[must_use]
+pub fn bytes(all: &[u8], limit: usize) -> Value {
+    let shown = &all[..all.len().min(limit)];
+    let truncated = shown.len() < all.len();
+    let mut json = json!({"base64": STANDARD.encode(shown), "length": all.len(), "truncated": truncated});
+    let text = match std::str::from_utf8(shown) {
+        Err(error) if truncated && error.error_len().is_none() => std::str::from_utf8(&shown[..error.valid_up_to()]),
+        decoded => decoded,
+    };
+    if let Ok(text) = text {
+        json["text"] = text.into();
+    }
+    json
+}
+
+/// A receipt, with the field names that the command line uses.
+#[must_use]
+pub fn receipt(receipt: &Receipt) -> Value {
+    json!({
+        "mode": receipt.mode.name(),
+        "asked": receipt.asked.to_string(),
+        "achieved": receipt.achieved.to_string(),
+        "group": receipt.group.0,
+        "replica": receipt.replica.0,
+        "role": receipt.role.name(),
+        "epoch": receipt.epoch.0,
+        "index": receipt.index.0,
+        "acknowledged_by": receipt.acknowledged_by.iter().map(|node| node.0).collect::<Vec<_>>(),
+        "durable": receipt.durable,
+        "staleness_us": receipt.staleness.map(micros),
+        "staleness_basis": receipt.staleness.map(|_| receipt.basis.name()),
+        "rounds": receipt.rounds,
+        "elapsed_us": micros(receipt.elapsed),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_utf8_gets_a_text_and_a_split_character_is_dropped() {
+        let whole = json!({"base64": "aGk=", "text": "hi", "length": 2, "truncated": false});
+        assert_eq!(bytes(b"hi", 2), whole);
+        let split = json!({"base64": "YcM=", "text": "a", "length": 3, "truncated": true});
+        assert_eq!(bytes("aä".as_bytes(), 2), split);
+        assert_eq!(bytes(b"a\xc3", 2).get("text"), None);
+        assert_eq!(bytes(b"\xffabc", 2).get("text"), None);
+    }
+}

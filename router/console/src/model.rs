@@ -1,0 +1,262 @@
+//! The result of one poll. The serialized fields are the JSON that pages receive.
+//!
+//! Fields that end with `_ms` and name a moment are milliseconds since the Unix epoch, on the router's clock.
+
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Everything that one poll found, for all keyspaces.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Snapshot {
+    /// Increases by 1 with each poll.
+    pub(crate) number: u64,
+    pub(crate) time_ms: u64,
+    pub(crate) cluster: Cluster,
+    /// Says that the metadata store was restored to an older state. Empty if it was not.
+    pub(crate) metadata_rollback: String,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) keyspaces: Vec<Keyspace>,
+    pub(crate) groups: Vec<Group>,
+    pub(crate) traffic: Traffic,
+    /// Newest first.
+    pub(crate) failovers: Vec<Failover>,
+    /// Newest first.
+    pub(crate) certificates: Vec<Certificate>,
+    /// Oldest first.
+    pub(crate) in_doubt: Vec<InDoubt>,
+    /// The state of the extension. Null without one.
+    pub(crate) lab: serde_json::Value,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Cluster {
+    pub(crate) id: String,
+    pub(crate) map_version: u64,
+    pub(crate) router: String,
+    pub(crate) version: &'static str,
+    pub(crate) interval_ms: u64,
+    pub(crate) values: bool,
+    /// Whether the metadata store answers.
+    pub(crate) metadata: bool,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Node {
+    pub(crate) id: u64,
+    pub(crate) address: String,
+    pub(crate) zone: String,
+    pub(crate) reachable: bool,
+    pub(crate) error: String,
+    /// `None` while the metadata store does not answer.
+    pub(crate) leased: Option<bool>,
+    pub(crate) draining: bool,
+    pub(crate) primaries: u32,
+    pub(crate) replicas: u32,
+    pub(crate) disk: Option<Disk>,
+    pub(crate) disk_healthy: Option<bool>,
+    pub(crate) commit_waits: u64,
+    pub(crate) invalid_aborts: u64,
+    pub(crate) down_since_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Disk {
+    pub(crate) free_bytes: u64,
+    pub(crate) size_bytes: u64,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Keyspace {
+    pub(crate) name: String,
+    pub(crate) mode: &'static str,
+    pub(crate) groups: Vec<u64>,
+    pub(crate) replication_factor: u32,
+    pub(crate) min_in_sync: u32,
+    pub(crate) default_level: String,
+    /// The read levels that the mode allows.
+    pub(crate) levels: &'static [&'static str],
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    /// Acknowledged writes that the keyspace's certificates list as lost.
+    pub(crate) lost: u64,
+    /// Whether the extent of a loss is still unknown.
+    pub(crate) lost_unknown: bool,
+}
+
+/// Whether a group accepts writes, and the reason if it does not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GroupState {
+    Ok,
+    NeedsForcedStart,
+    NoMajority,
+    NoPrimary,
+    BelowMinimum,
+    /// The primary serves, but cannot acknowledge writes until silent replicas answer or leave the in-sync set.
+    Waiting,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Group {
+    pub(crate) id: u64,
+    pub(crate) keyspace: String,
+    pub(crate) mode: &'static str,
+    pub(crate) epoch: u64,
+    pub(crate) primary: Option<u64>,
+    pub(crate) ready: bool,
+    pub(crate) in_sync: Vec<u64>,
+    pub(crate) missing_voters: Vec<u64>,
+    pub(crate) needs_forced_start: bool,
+    pub(crate) writable: bool,
+    pub(crate) state: GroupState,
+    /// In the state `Waiting`: the silent replicas.
+    pub(crate) waits_for: Vec<u64>,
+    pub(crate) paused_since_ms: Option<u64>,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    pub(crate) replicas: Vec<Replica>,
+    /// The replication factor of the keyspace.
+    #[serde(skip)]
+    pub(crate) wanted: usize,
+}
+
+impl Group {
+    /// Number of in-sync replicas that answer both the router and the primary.
+    pub(crate) fn live_in_sync(&self) -> usize {
+        let live = self.replicas.iter().filter(|one| one.reachable && !one.silent);
+        live.filter(|one| self.in_sync.contains(&one.node)).count()
+    }
+
+    pub(crate) fn replica(&self, node: u64) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.node == node)
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Replica {
+    pub(crate) node: u64,
+    pub(crate) reachable: bool,
+    pub(crate) role: Option<&'static str>,
+    pub(crate) epoch: u64,
+    pub(crate) commit_index: u64,
+    pub(crate) lag_entries: u64,
+    pub(crate) lag_ms: u64,
+    /// The primary has not heard this replica for half a lease.
+    pub(crate) silent: bool,
+}
+
+/// What the router's metrics show.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Traffic {
+    /// Time since the previous poll. 0 in the first poll.
+    pub(crate) seconds: f64,
+    /// Rates since the previous poll, by keyspace.
+    pub(crate) rates: BTreeMap<String, Rates>,
+    pub(crate) costs: Vec<Cost>,
+    /// Latencies of the writes of the last 5 s, by keyspace.
+    pub(crate) write_latencies: BTreeMap<String, Buckets>,
+    /// The node that commits waited for in the last 5 s, if it was nearly always the same one.
+    pub(crate) slowest_node: Option<u64>,
+    /// The requests of the last 60 s, by keyspace.
+    pub(crate) outcomes: BTreeMap<String, Outcomes>,
+    /// Connections and calls that the router rejected in the last 60 s.
+    pub(crate) rejections: Rejections,
+    /// Responses that the router has withheld since it started.
+    pub(crate) receipts_violated: u64,
+    pub(crate) tokens_unreadable: bool,
+    /// Expiry of the router's TLS certificate, in seconds since the Unix epoch.
+    pub(crate) tls_expires: Option<u64>,
+}
+
+/// Requests per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Rates {
+    pub(crate) ok: f64,
+    pub(crate) writes: f64,
+    pub(crate) failed: f64,
+}
+
+/// Numbers of requests.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Outcomes {
+    pub(crate) requests: u64,
+    /// Errors for which the cluster is responsible, by cause.
+    pub(crate) errors: BTreeMap<String, u64>,
+    pub(crate) latencies: Buckets,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Rejections {
+    pub(crate) handshakes: u64,
+    pub(crate) calls: u64,
+    pub(crate) connections: u64,
+}
+
+/// A histogram: the upper bound of each bucket in seconds, with the number of observations up to that bound. The last
+/// bound is infinite.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Buckets(pub(crate) Vec<(f64, u64)>);
+
+/// The cost of the writes of a keyspace, or of its reads at one level.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Cost {
+    pub(crate) keyspace: String,
+    pub(crate) mode: &'static str,
+    pub(crate) level: String,
+    pub(crate) rate: f64,
+    pub(crate) p50_ms: Option<f64>,
+    pub(crate) p99_ms: Option<f64>,
+    pub(crate) answered: Option<f64>,
+    /// -1 if the staleness exceeds the highest bucket.
+    pub(crate) stale_ms: Option<f64>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Failover {
+    pub(crate) at_ms: u64,
+    pub(crate) group: u64,
+    pub(crate) keyspace: String,
+    pub(crate) mode: &'static str,
+    pub(crate) from: Option<u64>,
+    pub(crate) to: u64,
+    pub(crate) epoch: u64,
+    /// Time without a serving primary: the sum of the first three phases.
+    pub(crate) pause_ms: f64,
+    /// `None` if the new primary followed no other primary before.
+    pub(crate) detect_ms: Option<f64>,
+    pub(crate) fence_ms: f64,
+    pub(crate) catch_up_ms: f64,
+    pub(crate) first_write_ms: Option<f64>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Certificate {
+    pub(crate) group: u64,
+    /// Empty if the keyspace no longer exists.
+    pub(crate) keyspace: String,
+    pub(crate) old_epoch: u64,
+    pub(crate) new_epoch: u64,
+    /// Time of the failover. `None` if the new primary no longer has it in its history.
+    pub(crate) at_ms: Option<u64>,
+    pub(crate) extent_known: bool,
+    /// The old primary, while the extent is unknown.
+    pub(crate) waits_for: Option<u64>,
+    pub(crate) acknowledged_lost: u64,
+    pub(crate) never_acknowledged: u64,
+    pub(crate) command: Option<String>,
+    /// When the console saw `acknowledged_lost` grow.
+    #[serde(skip)]
+    pub(crate) reported_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct InDoubt {
+    pub(crate) id: String,
+    pub(crate) group: u64,
+    pub(crate) keyspace: String,
+    /// `None` if the page's token may not see the home group.
+    pub(crate) home: Option<u64>,
+    pub(crate) participants: Vec<u64>,
+    pub(crate) age_ms: u64,
+    pub(crate) locked_keys: u32,
+}

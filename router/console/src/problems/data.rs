@@ -1,0 +1,91 @@
+//! Problems of the data: lost writes, and transactions that keep their locks.
+
+use super::Severity::{Critical, Warning};
+use super::{Problem, counted, names};
+use crate::model::Certificate;
+use crate::view::View;
+use std::collections::BTreeSet;
+
+/// How long a loss stays a problem. Its certificate stays longer.
+const LOSS_SHOWN_MS: u64 = 15 * 60 * 1000;
+/// Age from which a transaction in doubt is a warning, and from which it is critical.
+const IN_DOUBT_WARNING_MS: u64 = 1_000;
+const IN_DOUBT_CRITICAL_MS: u64 = 10_000;
+
+/// For each keyspace: the acknowledged writes that it lost recently, and the failovers whose loss is unknown.
+pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
+    let is_recent = |one: &Certificate| {
+        let newest = one.at_ms.max(one.reported_ms);
+        newest.is_some_and(|at_ms| view.snapshot.time_ms.saturating_sub(at_ms) < LOSS_SHOWN_MS)
+    };
+    let is_down = |id: u64| view.snapshot.nodes.iter().any(|node| node.id == id && !node.reachable);
+    let is_open = |one: &Certificate| !one.extent_known && (is_recent(one) || one.waits_for.is_some_and(is_down));
+    let mut problems = Vec::new();
+    for keyspace in view.keyspaces.iter().filter(|one| one.lost > 0 || one.lost_unknown) {
+        let own = || {
+            view.certificates
+                .iter()
+                .copied()
+                .filter(|one| one.keyspace == keyspace.name)
+        };
+        let known: Vec<_> = own()
+            .filter(|one| one.acknowledged_lost > 0 && is_recent(one))
+            .collect();
+        let open: Vec<_> = own().filter(|one| is_open(one)).collect();
+        problems.extend(lost(&known).into_iter().chain(unknown(&open)));
+    }
+    problems
+}
+
+fn lost(certificates: &[&Certificate]) -> Option<Problem> {
+    let newest = certificates.first()?;
+    let lost = certificates.iter().map(|one| one.acknowledged_lost).sum();
+    let what = format!(
+        "{} lost {} in a failover.",
+        newest.keyspace,
+        counted(lost, "acknowledged write")
+    );
+    let effect = "Clients no longer find them. A replay restores the keys that have not changed since.";
+    let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
+    Some(about(problem.command(newest.command.clone()?), certificates))
+}
+
+fn unknown(certificates: &[&Certificate]) -> Option<Problem> {
+    let what = format!("{} may have lost acknowledged writes.", certificates.first()?.keyspace);
+    let old = names('n', certificates.iter().filter_map(|one| one.waits_for));
+    let old = if old.is_empty() { "the old primary" } else { &old };
+    let effect = format!("The extent is known after a report from {old}.");
+    let problem = Problem::new("loss-unknown", Warning, what, effect).runbook("acknowledged-writes-lost");
+    Some(about(problem.command("fulcrum failover report"), certificates))
+}
+
+/// Names the keyspace and the groups of the certificates, which all belong to one keyspace.
+fn about(mut problem: Problem, certificates: &[&Certificate]) -> Problem {
+    let groups: BTreeSet<u64> = certificates.iter().map(|one| one.group).collect();
+    problem.groups = groups.into_iter().collect();
+    problem.about_keyspace(certificates.first().map_or("", |one| &one.keyspace))
+}
+
+pub(super) fn in_doubt(view: &View<'_>) -> Option<Problem> {
+    let old = || view.in_doubt.iter().filter(|one| one.age_ms >= IN_DOUBT_WARNING_MS);
+    let oldest_ms = old().map(|one| one.age_ms).max()?;
+    let transactions = old().map(|one| &one.id).collect::<BTreeSet<_>>().len();
+    let what = match transactions {
+        1 => format!("A transaction has been in doubt for {} s.", oldest_ms / 1000),
+        more => format!(
+            "{more} transactions have been in doubt for up to {} s.",
+            oldest_ms / 1000
+        ),
+    };
+    let keys = counted(old().map(|one| u64::from(one.locked_keys)).sum(), "locked key");
+    let effect = format!("Writes to {keys} wait until the participants learn the decision of the home group.");
+    let severity = if oldest_ms > IN_DOUBT_CRITICAL_MS {
+        Critical
+    } else {
+        Warning
+    };
+    let mut groups = view.groups.clone();
+    groups.retain(|group| old().any(|one| one.group == group.id));
+    let problem = Problem::new("transaction-in-doubt", severity, what, effect);
+    Some(problem.command("fulcrum txn list").about_groups(&groups))
+}

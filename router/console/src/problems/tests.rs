@@ -1,0 +1,137 @@
+//! Tests of the problems and the headline.
+
+use super::*;
+use crate::model::{Buckets, Cost, Disk, Outcomes, Rejections, Snapshot};
+use crate::runbooks;
+use crate::testing::{Recording, certificate, failover};
+
+/// Returns the headline and the problems. Checks that each problem has a runbook.
+fn look(snapshot: &Snapshot) -> (String, Vec<Problem>) {
+    let view = View::of(snapshot, |_| true);
+    let problems = find(&view);
+    for problem in &problems {
+        assert!(runbooks::find(problem.runbook).is_some(), "{problem:?}");
+    }
+    (headline(&view, &problems).text, problems)
+}
+
+fn ids(snapshot: &Snapshot) -> Vec<&'static str> {
+    look(snapshot).1.iter().map(|problem| problem.id).collect()
+}
+
+#[test]
+fn a_healthy_cluster_has_no_problems() {
+    assert_eq!(ids(&Recording::healthy().snapshot()), [""; 0]);
+}
+
+#[test]
+fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_store() {
+    let mut snapshot = Recording::healthy().without_node(1).snapshot();
+    let (headline, problems) = look(&snapshot);
+    assert_eq!(headline, "2 of 2 groups do not accept writes");
+    let texts: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
+    assert_eq!(texts, ["g1 and g2 have no primary.", "n1 does not answer."]);
+    assert!(!problems[0].effect.contains("metadata store"));
+
+    snapshot.cluster.metadata = false;
+    assert!(look(&snapshot).1[0].effect.contains("metadata store"));
+    assert!(ids(&snapshot).contains(&"metadata-unreachable"));
+}
+
+#[test]
+fn a_dead_backup_reduces_redundancy() {
+    let (headline, problems) = look(&Recording::healthy().without_node(3).snapshot());
+    assert_eq!(headline, "All 2 groups accept writes, with less redundancy");
+    assert_eq!(problems[1].what, "g1 and g2 have 2 of 3 replicas in sync.");
+}
+
+#[test]
+fn each_reason_for_rejected_writes_has_its_own_problem() {
+    use fulcrum_common::wire::v1::status_response::Group;
+    let first = |change: fn(&mut Group)| {
+        let mut recording = Recording::healthy();
+        change(&mut recording.status.groups[0]);
+        ids(&recording.snapshot())[0]
+    };
+    assert_eq!(first(|group| group.needs_forced_start = true), "needs-forced-start");
+    assert_eq!(first(|group| group.in_sync = vec![1]), "in-sync-below-minimum");
+    assert_eq!(first(|group| group.replicas[1].silent_ms = 700), "writes-wait");
+    let no_majority = |group: &mut Group| (group.ready, group.missing_voters) = (false, vec![1, 2]);
+    assert_eq!(first(no_majority), "majority-lost");
+    assert_eq!(first(|group| group.replicas[1].lag_ms = 6_000), "replication-lag");
+}
+
+#[test]
+fn a_loss_is_a_problem_for_15_minutes_and_an_unknown_one_while_its_node_is_down() {
+    let after = |mut recording: Recording, minutes: u64, lost| {
+        let now = Recording::NOW_MS;
+        recording.history.note_failovers(&[failover(2, minutes * 60_000)], now);
+        recording.history.note_certificates(&[certificate(lost)], now);
+        look(&recording.snapshot()).1.pop()
+    };
+    let lost = after(Recording::healthy(), 14, Some(7)).unwrap();
+    assert_eq!(lost.what, "feed lost 7 acknowledged writes in a failover.");
+    assert_eq!(lost.command, "fulcrum failover replay g2");
+    assert!(after(Recording::healthy(), 16, Some(7)).is_none());
+    assert!(after(Recording::healthy(), 1, Some(0)).is_none());
+    let unknown = after(Recording::healthy().without_node(1), 60, None).unwrap();
+    assert_eq!(unknown.effect, "The extent is known after a report from n1.");
+}
+
+#[test]
+fn the_slowest_node_is_a_problem_only_if_sync_writes_are_slow() {
+    let with_median = |p50_ms| {
+        let mut snapshot = Recording::healthy().snapshot();
+        snapshot.traffic.slowest_node = Some(3);
+        snapshot.traffic.costs.push(Cost {
+            keyspace: "orders".to_owned(),
+            mode: "sync",
+            level: "write".to_owned(),
+            rate: 100.0,
+            p50_ms: Some(p50_ms),
+            p99_ms: Some(p50_ms),
+            answered: Some(1.0),
+            stale_ms: None,
+        });
+        ids(&snapshot)
+    };
+    assert_eq!(with_median(44.0), ["slow-replica"]);
+    assert_eq!(with_median(3.0), [""; 0]);
+}
+
+#[test]
+fn disks_requests_and_the_router_have_the_conditions_of_their_alerts() {
+    let mut snapshot = Recording::healthy().snapshot();
+    snapshot.metadata_rollback = "restored".to_owned();
+    let node = &mut snapshot.nodes[1];
+    (node.disk_healthy, node.invalid_aborts) = (Some(false), 1);
+    node.disk = Some(Disk {
+        free_bytes: 14,
+        size_bytes: 100,
+    });
+    let traffic = &mut snapshot.traffic;
+    (traffic.receipts_violated, traffic.tokens_unreadable) = (1, true);
+    traffic.tls_expires = Some(Recording::NOW_MS / 1000 + 13 * 86_400);
+    traffic.rejections = Rejections {
+        handshakes: 7,
+        calls: 61,
+        connections: 1,
+    };
+    let outcomes = Outcomes {
+        requests: 100,
+        errors: [("deadline".to_owned(), 2)].into(),
+        latencies: Buckets(vec![(0.1, 85), (f64::INFINITY, 100)]),
+    };
+    traffic.outcomes.insert("orders".to_owned(), outcomes);
+    let critical = "fsync-slow invalid-aborts metadata-rolled-back receipt-violated tokens-unreadable";
+    let warnings = "disk-almost-full request-errors latency-budget-burns certificate-expires connections-full \
+                    connections-refused calls-rejected";
+    assert_eq!(ids(&snapshot).join(" "), format!("{critical} {warnings}"));
+}
+
+#[test]
+fn a_sentence_names_at_most_four_groups() {
+    assert_eq!(names('g', [2, 2]), "g2");
+    assert_eq!(names('g', 1..=4), "g1, g2, g3 and g4");
+    assert_eq!(names('g', 1..=12), "g1, g2, g3 and 9 more");
+}

@@ -1,0 +1,55 @@
+//! The runbooks of `docs/runbooks`, embedded so that the links of problems work without a network.
+
+macro_rules! runbooks {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../../docs/runbooks/", $name, ".md")))),*]
+    };
+}
+
+const RUNBOOKS: &[(&str, &str)] = runbooks![
+    "acknowledged-writes-lost",
+    "calls-rejected",
+    "certificate-expires",
+    "connections-full",
+    "connections-refused",
+    "disk-almost-full",
+    "fsync-slow",
+    "group-without-primary",
+    "in-sync-below-minimum",
+    "invalid-aborts",
+    "latency-budget-burns",
+    "majority-lost",
+    "metadata-rolled-back",
+    "metadata-unreachable",
+    "process-down",
+    "receipt-violated",
+    "replication-lag",
+    "request-errors",
+    "tokens-unreadable",
+    "transaction-in-doubt",
+    "under-replicated",
+];
+
+/// Returns the text of a runbook. The name may end with `.md`, as in the links between runbooks.
+pub(crate) fn find(name: &str) -> Option<&'static str> {
+    let name = name.strip_suffix(".md").unwrap_or(name);
+    RUNBOOKS.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runbook_of_every_alert_is_embedded() {
+        let alerts = include_str!("../../../deploy/prometheus/rules/alerts.yml");
+        let names = alerts
+            .lines()
+            .filter_map(|line| line.split_once("runbook_url: docs/runbooks/"));
+        let names: Vec<&str> = names.map(|(_, name)| name).collect();
+        assert!(!names.is_empty());
+        for name in names {
+            assert!(find(name).is_some(), "add {name} to RUNBOOKS");
+        }
+    }
+}

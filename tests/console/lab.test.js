@@ -1,0 +1,186 @@
+// The controls of `fulcrum lab`, their protection, the time slider and the keyspace filter.
+
+const assert = require("node:assert/strict");
+const { after, afterEach, before, test } = require("node:test");
+const {
+  eventually,
+  matchesStatus,
+  openPage,
+  picture,
+  review,
+  shows,
+  sleep,
+  startBrowser,
+  startCluster,
+} = require("./support");
+
+let browser, lab, page;
+
+before(async () => {
+  [browser, lab] = await Promise.all([startBrowser(), startCluster("lab")]);
+  page = await openPage(browser, lab.url);
+  await healthy();
+});
+afterEach(() => assert.deepEqual(page.faults.splice(0), []));
+after(() => Promise.all([browser?.close(), lab?.stop()]));
+
+const button = (name) => page.getByRole("button", { name, exact: true });
+const healthy = () => shows(page, "#headline", /^All \d+ groups accept writes$/);
+
+test("the page equals fulcrum status, and hides the key from its address", async () => {
+  await matchesStatus(page, lab);
+  assert.equal(await page.textContent(".armed"), "faults enabled");
+  assert.equal(new URL(page.url()).hash, "");
+});
+
+test("an open page keeps the browser's main thread under 5 % busy", async (t) => {
+  const session = await page.context().newCDPSession(page);
+  await session.send("Performance.enable", { timeDomain: "threadTicks" });
+  const busy = async () =>
+    (await session.send("Performance.getMetrics")).metrics.find(({ name }) => name === "TaskDuration").value;
+  await sleep(5000);
+  const before = await busy();
+  await sleep(10_000);
+  const share = ((await busy()) - before) / 10;
+  t.diagnostic(`${(share * 100).toFixed(1)} %`);
+  assert.ok(share < 0.05, `${share}`);
+});
+
+test("a killed node appears within 1.5 s, with its problem and a runbook", async (t) => {
+  // The time is measured in the page, so that it excludes the delays of the test driver.
+  const took = await button("Kill n2").evaluate(async (kill) => {
+    const began = performance.now();
+    kill.click();
+    while (!document.querySelector('[data-node="2"] .node.down') && performance.now() - began < 30_000) {
+      await new Promise((resolve) => setTimeout(resolve, 10));
+    }
+    return Math.round(performance.now() - began);
+  });
+  t.diagnostic(`${took} ms`);
+  await shows(page, "#problems", /n2 does not answer/);
+  await shows(page, "#failovers li", /n2 to n\d, epoch \d.*detect/);
+  await shows(page, ".fault-text", /n2 killed/);
+  await matchesStatus(page, lab);
+  const runbook = await page
+    .locator("#problems a")
+    .first()
+    .evaluate((link) => link.href);
+  assert.match(await (await fetch(runbook)).text(), /^# /);
+  assert.ok(took < 1500, `${took} ms`);
+});
+
+test("the operations page shows the same outage without any control", async () => {
+  // `fulcrum dev` cannot lose a node, so this page receives the lab's real events without their field `lab`.
+  const operations = await openPage(browser, lab.url.split("#")[0], (opened) =>
+    opened.addInitScript(() => {
+      const parse = JSON.parse;
+      JSON.parse = (text) => parse(text, (name, value) => (name === "lab" ? null : value));
+    }),
+  );
+  await button("Restart n2").click();
+  await healthy();
+  await sleep(25_000);
+  await button("Kill n1").click();
+  await shows(operations, "#problems", /n1 does not answer/);
+  await shows(operations, ".fault-text:first-of-type", /n1 no answer/);
+  await sleep(9000);
+  assert.equal(await operations.locator(".controls, #scenario, #faults, #write").count(), 0);
+  await picture(operations, "operations");
+  await operations.setViewportSize({ width: 390, height: 844 });
+  await sleep(500);
+  await picture(operations, "phone");
+  await review(operations, "outage");
+  assert.deepEqual(operations.faults, []);
+  await operations.close();
+});
+
+test("the slider moves the whole page back, and disables the controls", async () => {
+  await button("Restart n1").click();
+  await healthy();
+  await page.focus("#moment");
+  await eventually(async () => {
+    await page.keyboard.press("PageDown");
+    assert.match(await page.textContent("#problems"), /n1 does not answer/);
+  });
+  assert.equal(await page.locator('[data-node="1"] .node.down').count(), 1);
+  assert.ok(await button("Kill n3").isDisabled());
+  await shows(page, "#live", /\d+ s ago/);
+  await review(page, "past");
+  await page.keyboard.press("End");
+  await shows(page, "#live", /^Live$/);
+  await healthy();
+});
+
+test("the filter applies to the whole page", async () => {
+  await page.selectOption("#filter", "ledger");
+  await shows(page, "#headline", /^All groups of ledger accept writes$/);
+  assert.doesNotMatch(
+    await page.locator("#replicas, #timeline, #costs, #failovers, #sizes, #keys").allTextContents().then(String),
+    /orders|feed|stock/,
+  );
+  assert.equal(await page.locator(".cell.primary").count(), 3);
+  await page.selectOption("#filter", "");
+});
+
+test("links, clocks, the metadata store and the workload work by keyboard, and keep the focus", async () => {
+  await button("Slow the link from n1 to n3").focus();
+  for (const text of [/^40 ms$/, /^cut$/]) {
+    await page.keyboard.press("Enter");
+    await shows(page, ":focus", text);
+  }
+  await button("Set the clock of n4 1 h ahead").press("Space");
+  await shows(page, '[data-node="4"] .zone', /^\+1 h$/);
+  await page.getByRole("switch", { name: "Metadata store answers" }).press("Space");
+  await shows(page, "#problems", /metadata store/);
+  await button("Heal everything").press("Enter");
+  await eventually(async () =>
+    assert.equal(await page.locator('.links :is(.cut, .slow), [data-problem^="metadata"]').count(), 0),
+  );
+  await button("off").press("Enter");
+  await shows(page, "#fact-rate", /^0$/);
+  await button("4 clients").press("Enter");
+  await shows(page, "#fact-rate", /^[1-9]\d\d/);
+  await button("Next group").press("Enter");
+  await shows(page, "#detail", /^g2 of orders/);
+});
+
+test("the page stays usable while 3 of 5 nodes are paused or killed", async () => {
+  for (const name of ["Pause n3", "Kill n4", "Kill n5"]) await button(name).click();
+  await eventually(async () => assert.equal(await page.locator(".node.down").count(), 3));
+  await shows(page, "#headline", /not accept writes/);
+  await shows(page, "#live", /^Live$/);
+  await page.evaluate(() => scrollTo(0, 0));
+  await picture(page, "lab-outage");
+  await button("Heal everything").click();
+  await healthy();
+});
+
+test("a write shows its receipt, and the command line reads the value", async () => {
+  await page.selectOption("#keys-keyspace", "orders");
+  await page.fill("#write [name=key]", "order/ü");
+  await page.fill("#write [name=value]", "refunded");
+  await button("Write").click();
+  await shows(page, "#receipt", /refunded.*on disk atn\d.* and n\d/);
+  assert.match(JSON.stringify(await lab.cli("get", "orders", "order/ü")), /refunded/);
+});
+
+test("a control needs the key and the page's own origin", async () => {
+  const { origin, hash } = new URL(lab.url);
+  const key = hash.slice("#key=".length);
+  const send = async (path, headers) =>
+    (await fetch(`${origin}/lab/${path}`, { method: "POST", headers, body: '{"do":"kill"}' })).status;
+  assert.equal(await send("nodes/1", { origin: "http://example.com", "x-lab-key": key }), 403);
+  assert.equal(await send("nodes/1", { "x-lab-key": key }), 403);
+  assert.equal(await send("nodes/1", { origin, "x-lab-key": "0".repeat(key.length) }), 403);
+  assert.equal(await send("nodes/1", { origin }), 403);
+  assert.equal(await send("heal", { origin, "x-lab-key": key }), 200);
+
+  const stranger = await openPage(browser, origin);
+  await shows(stranger, "main > .notice:visible", /need the key/);
+  assert.ok(await stranger.getByRole("button", { name: "Kill n1" }).isDisabled());
+  await stranger.goto(`${origin}/#key=0123`);
+  await stranger.getByRole("button", { name: "Kill n1" }).click();
+  await shows(stranger, ".notices", /key/);
+  await stranger.close();
+  assert.ok((await lab.cli("status")).nodes.every((node) => node.reachable));
+});

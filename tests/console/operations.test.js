@@ -1,0 +1,160 @@
+// The read-only page of `fulcrum dev`: hostile data, large clusters, the login, and a lost router.
+
+const assert = require("node:assert/strict");
+const http = require("node:http");
+const { after, afterEach, before, test } = require("node:test");
+const {
+  eventually,
+  matchesStatus,
+  openPage,
+  picture,
+  review,
+  rows,
+  shows,
+  startBrowser,
+  startCluster,
+} = require("./support");
+
+const HOSTILE = ['<img src=x onerror="alert(1)">', "</code><script>alert(2)</script>", "javascript:alert(3)//&amp;"];
+let browser, dev, page;
+
+before(async () => {
+  [browser, dev] = await Promise.all([startBrowser(), startCluster("dev")]);
+  page = await openPage(browser, dev.url);
+});
+afterEach(() => assert.deepEqual(page.faults.splice(0), []));
+after(() => Promise.all([browser?.close(), dev?.stop()]));
+
+const createKeyspace = (name, groups) => dev.cli("keyspace", "create", name, "--groups", String(groups));
+
+async function listKeys(prefix) {
+  await page.fill("#search input", prefix);
+  await page.keyboard.press("Enter");
+}
+
+test("an empty cluster says what to do next", async () => {
+  await shows(page, "#replicas", /fulcrum keyspace create/);
+  await picture(page, "empty");
+});
+
+test("the page equals fulcrum status, and pages through the keys", async () => {
+  await createKeyspace("orders", 4);
+  for (let index = 10; index < 22; index++) await dev.cli("put", "orders", `order/${index}`, `paid ${index}`);
+  await matchesStatus(page, dev);
+  await eventually(async () => {
+    const [{ groups, data }] = (await dev.cli("status")).keyspaces;
+    assert.equal(data.keys, 12);
+    assert.deepEqual(await rows(page, "[data-keyspace]"), [["orders sync", `${groups}`, "12", `${data.bytes} B`]]);
+  });
+  await listKeys("order/");
+  await shows(page, "#receipt", /order\/10paid 10askedlinearizable/);
+  await page.getByRole("button", { name: "Next", exact: true }).click();
+  await page.getByRole("button", { name: "order/21" }).click();
+  await page.selectOption("#keys-level", "eventual");
+  await shows(page, "#receipt", /paid 21askedeventual/);
+});
+
+test("hostile keys and values appear as text", async () => {
+  // An eventual read could miss a key that was just written.
+  await page.selectOption("#keys-level", "linearizable");
+  for (const text of HOSTILE) {
+    await dev.cli("put", "orders", text, text);
+    await listKeys(text);
+    await eventually(async () => assert.equal(await page.textContent("#receipt .value"), text));
+    assert.deepEqual(await page.locator("#key-list button > *").allTextContents(), [text, text]);
+  }
+  assert.equal(await page.locator("body :is(img, script)").count(), 0);
+
+  await dev.cli("put", "orders", "binary", "c328", "--hex");
+  await listKeys("binary");
+  await shows(page, "#key-list", /^binary\\xc3\\x28$/);
+  const long = `bytes\u202e${"W".repeat(300)}`;
+  await dev.cli("put", "orders", long, "W".repeat(100_000));
+  await listKeys("bytes");
+  await shows(page, "#receipt", /^bytes\\u\{202e\}W{100}/);
+  await shows(page, "#receipt dl", /^size98 KiB/);
+});
+
+test("the operations page is accessible in all sizes and themes", () => review(page, "operations"));
+
+test("the page has no control, and the server has no route for one", async () => {
+  assert.equal(await page.locator(".controls, .armed:visible, #scenario, #write").count(), 0);
+  const { origin } = new URL(dev.url);
+  for (const route of ["nodes/1", "links", "metadata", "load", "heal", "write", "scenarios/lose-a-write", "tradeoff"]) {
+    const response = await fetch(`${origin}/lab/${route}`, { method: "POST", headers: { origin }, body: "{}" });
+    assert.equal(response.status, 404, route);
+  }
+  const rebound = await new Promise((resolve) => http.get(dev.url, { headers: { host: "example.com" } }, resolve));
+  assert.equal(rebound.resume().statusCode, 421);
+  assert.match(
+    (await fetch(dev.url)).headers.get("content-security-policy"),
+    /^default-src 'none'; script-src 'self';/,
+  );
+});
+
+test("the theme button overrides the system, also after a reload", async () => {
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await page.click("#theme");
+  await page.reload();
+  await page.waitForSelector("#headline");
+  assert.notEqual(await background(), light);
+  await page.click("#theme");
+  assert.equal(await background(), light);
+  await page.evaluate(() => localStorage.clear());
+  await page.reload();
+});
+
+test("the page asks for a token after status 401, and sends it only as a header", async () => {
+  // `fulcrum dev` has no tokens, so the test rejects the requests. The tests of `fulcrum-console` cover real tokens.
+  const rejected = { status: 401, json: { error: { code: "UNAUTHENTICATED", message: "the token is not valid" } } };
+  const guard = (route) =>
+    route.request().headers().authorization === "Bearer valid" ? route.continue() : route.fulfill(rejected);
+  const guarded = await openPage(browser, dev.url, (opened) => opened.route("**/api/**", guard));
+  const signIn = async (token) => {
+    await guarded.getByLabel("Token").fill(token);
+    await guarded.keyboard.press("Enter");
+  };
+  await signIn("wrong");
+  await shows(guarded, "[role=alert]", /not valid/);
+  await review(guarded, "login");
+  await signIn("valid");
+  await shows(guarded, "#key-list", /order\/10/);
+  assert.deepEqual(
+    [guarded.url(), await guarded.context().cookies(), await guarded.evaluate(() => localStorage.length)],
+    [dev.url, [], 0],
+  );
+  await guarded.getByRole("button", { name: "Sign out" }).click();
+  await shows(guarded, "h1", /Sign in/);
+  assert.deepEqual(guarded.faults, []);
+  await guarded.close();
+});
+
+test("64 groups are squares, and over 200 groups are counts", async () => {
+  await createKeyspace("events", 60);
+  await matchesStatus(page, dev);
+  assert.equal(await page.locator(".dense .cell.primary").count(), 64);
+  await review(page, "64-groups");
+  for (const name of ["logs", "metrics", "traces"]) await createKeyspace(name, 50);
+  await shows(page, ".counts", /traces sync50 groups, all in sync/);
+  await eventually(async () => assert.equal(await page.locator(".cell").count(), 0));
+  await picture(page, "214-groups");
+  await page.selectOption("#filter", "logs");
+  assert.equal(await page.locator(".cell.primary").count(), 50);
+  await page.selectOption("#filter", "");
+});
+
+test("a page that loses its router says how old its data is, and recovers", async () => {
+  dev.process.kill("SIGSTOP");
+  await shows(page, "#headline", /router does not answer/);
+  await shows(page, "#summary", /data that is [5-9] s old/);
+  await picture(page, "router-lost");
+  dev.process.kill("SIGCONT");
+  await shows(page, "#live", /^Live$/);
+
+  await dev.stop();
+  await shows(page, "#live", /\d+ s old/);
+  assert.match(await page.textContent("#sizes"), /orders/);
+  dev = await startCluster("dev", new URL(dev.url).host);
+  await shows(page, "#replicas", /No keyspace exists yet/);
+});

@@ -1,0 +1,107 @@
+// Plays every scenario of `fulcrum lab` with one click, and measures the trade-off matrix.
+
+const assert = require("node:assert/strict");
+const { after, afterEach, before, test } = require("node:test");
+const {
+  eventually,
+  matchesStatus,
+  openPage,
+  picture,
+  review,
+  shows,
+  sleep,
+  startBrowser,
+  startCluster,
+} = require("./support");
+
+const RUN_TIMEOUT_MS = 180_000;
+let browser, lab, page;
+
+before(async () => (browser = await startBrowser()));
+afterEach(() => assert.deepEqual(page.faults.splice(0), []));
+after(() => Promise.all([browser?.close(), lab?.stop()]));
+
+/** Waits for the end of the scenario, and returns the text of its result. */
+async function result(id) {
+  const shown = page.locator(`[data-scenario="${id}"] .result`);
+  await shown.waitFor({ timeout: RUN_TIMEOUT_MS });
+  const text = await shown.textContent();
+  assert.equal(await shown.getAttribute("data-verdict"), "shown", text);
+  assert.equal(await page.locator(".steps li:not(.done)").count(), 0, "every step has been played");
+  return text;
+}
+
+test("one command and one click play the first scenario within 10 s", async (t) => {
+  const began = Date.now();
+  lab = await startCluster("lab");
+  page = await openPage(browser, lab.url);
+  await page.click("#scenario .play");
+  await page.waitForSelector(".steps :is(.current, .done)");
+  const playing = Date.now() - began;
+  await result(await page.getAttribute("#scenario", "data-scenario"));
+  t.diagnostic(`first step after ${playing} ms, result after ${Date.now() - began} ms`);
+  assert.ok(playing < 10_000, `${playing} ms`);
+});
+
+test("every other scenario shows its effect, and the page then equals fulcrum status", async (t) => {
+  const first = await page.getAttribute("#scenario", "data-scenario");
+  const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
+  assert.equal(ids.length, 10);
+  for (const id of ids.filter((one) => one !== first)) {
+    await t.test(id, async (t) => {
+      await page.click(`[data-play="${id}"]`);
+      t.diagnostic(await result(id));
+      await matchesStatus(page, lab);
+      await page.evaluate(() => scrollTo(0, 0));
+      await picture(page, `scenario-${id}`);
+    });
+  }
+});
+
+test("the trade-off picture has a bar for every mode, condition and measure", async () => {
+  await page.click("#measure");
+  await page.locator("#measure", { hasText: "Measure again" }).waitFor({ timeout: RUN_TIMEOUT_MS });
+  const modes = new Set((await lab.cli("status")).groups.map((group) => group.mode));
+  assert.deepEqual(new Set(await page.locator("tbody .mode").allTextContents()), modes);
+  assert.equal(await page.locator(".picture td").count(), modes.size * 4 * 5);
+  await picture(page.locator("#tradeoff"), "tradeoff");
+});
+
+test("the lab is accessible in all sizes and themes", () => review(page, "lab"));
+
+test("the page lists the writes that fulcrum failover report calls lost", async () => {
+  // The screenshots show a new lab, with some requests before the fault.
+  await Promise.all([page.close(), lab.stop()]);
+  lab = await startCluster("lab");
+  page = await openPage(browser, lab.url);
+  await sleep(20_000);
+  await page.click("#scenario .play");
+  await result("lose-a-write");
+  await eventually(async () => {
+    const { certificates } = await lab.cli("failover", "report");
+    const lost = certificates.reduce((sum, certificate) => sum + certificate.acknowledged_lost, 0);
+    assert.ok(lost > 0);
+    assert.equal(await page.textContent("#fact-lost"), lost.toLocaleString("en-US"));
+  });
+  await page.waitForSelector(".certificate .entries li:not(.never)");
+  await shows(page, '[data-lane="feed"]', /paused \d\.\d s, [1-9]\d* writes? lost/);
+  await shows(page, '[data-lane="orders"]', /paused \d\.\d s, 0 writes lost/);
+  await sleep(8000);
+  await page.evaluate(() => scrollTo(0, 0));
+  await picture(page, "lab");
+});
+
+test("a step of the scenario moves the page to its moment", async () => {
+  await page.emulateMedia({ colorScheme: "dark" });
+  const moments = [];
+  for (const step of await page.locator(".steps .link").all()) {
+    await step.click();
+    await shows(page, "#live", /ago/);
+    const down = await page.locator(".node.down").count();
+    if (down && !moments.includes(down)) await picture(page, "lab-dark");
+    moments.push(down);
+  }
+  assert.ok(moments.includes(1), "one moment shows the killed node");
+  await page.click("#back-to-live");
+  assert.equal(await page.locator(".node.down").count(), 0);
+});

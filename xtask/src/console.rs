@@ -1,0 +1,98 @@
+//! `cargo xtask console test`: tests the web console in a headless Chromium.
+//!
+//! The tests are in `tests/console`. They start `fulcrum lab` and `fulcrum dev` themselves. This module finds the
+//! browser, installs the packages that drive it, and builds the programs.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+
+use crate::process::{self, on_path};
+use crate::workspace::root;
+use crate::{npm, workspace};
+
+/// Exit code if a tool is missing.
+const MISSING: u8 = 3;
+const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
+
+pub(crate) const HELP: &str = "\
+Examples:
+  cargo xtask console test                 run all tests, and write screenshots to target/console/pictures
+  cargo xtask console test lab operations  run only these files of tests/console
+
+Needs Node.js (20 or newer) with npm, and Chromium. Set FULCRUM_CHROMIUM to the path of a browser
+that is not on the path. npm installs packages only into target/console.
+Some tests check time limits, so run them on a machine without other load.
+
+Exit codes: 0 success, 1 a test failed, 3 a tool is missing or its packages cannot be installed.";
+
+#[derive(Args)]
+pub(crate) struct ConsoleArgs {
+    #[command(subcommand)]
+    command: ConsoleCommand,
+}
+
+#[derive(Subcommand)]
+enum ConsoleCommand {
+    /// Play every scenario, compare the page with `fulcrum status`, and check security and accessibility
+    #[command(after_help = HELP)]
+    Test {
+        /// The files to run, without `.test.js` [default: all]
+        #[arg(value_name = "NAME")]
+        names: Vec<String>,
+        /// Use the programs in this folder instead of building them
+        #[arg(long, value_name = "DIR")]
+        programs: Option<PathBuf>,
+    },
+}
+
+/// `cargo xtask console ...`
+///
+/// # Errors
+/// A test file does not exist, a folder cannot be written, or the programs cannot be built.
+pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
+    let ConsoleCommand::Test { names, programs } = &args.command;
+    let (tests, folder) = (root().join("tests/console"), root().join("target/console"));
+    let files = match names.is_empty() {
+        true => npm::test_files(&tests)?,
+        false => names.iter().map(|name| tests.join(format!("{name}.test.js"))).collect(),
+    };
+    for file in &files {
+        ensure!(file.is_file(), "{} does not exist", file.display());
+    }
+    let Some(browser) = browser() else {
+        eprintln!("error: Chromium is missing; install it, or set FULCRUM_CHROMIUM to its path");
+        return Ok(MISSING);
+    };
+    if let Some(missing) = npm::ensure(&tests, &folder)? {
+        eprintln!("error: {missing}");
+        return Ok(MISSING);
+    }
+    let programs = match programs {
+        Some(built) => built
+            .canonicalize()
+            .with_context(|| format!("cannot open {}", built.display()))?,
+        None => workspace::programs(false)?,
+    };
+    let pictures = folder.join("pictures");
+    let code = process::run(
+        Command::new("node")
+            .args(["--test", "--test-concurrency=1", "--test-reporter=spec"])
+            .args(files)
+            .env("NODE_PATH", folder.join("node_modules"))
+            .env("FULCRUM_CHROMIUM", browser)
+            .env("FULCRUM_PROGRAM", programs.join("fulcrum"))
+            .env("FULCRUM_PICTURES", &pictures),
+    )?;
+    println!("screenshots: {}", pictures.display());
+    Ok(code)
+}
+
+fn browser() -> Option<PathBuf> {
+    match std::env::var_os("FULCRUM_CHROMIUM") {
+        Some(path) => Some(PathBuf::from(path)).filter(|path| path.is_file()),
+        None => BROWSERS.into_iter().find_map(on_path),
+    }
+}
