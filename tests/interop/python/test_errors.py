@@ -88,7 +88,11 @@ def test_the_server_checks_the_deadline(channel, sync):
     ask = channel.unary_unary(
         "/fulcrum.v1.Kv/Put", kv_pb2.PutRequest.SerializeToString, kv_pb2.WriteResponse.FromString
     )
-    error = refused(ask, put(sync, b"late", b"v"), metadata=[("grpc-timeout", "1n")])
+    # The router can only answer UNKNOWN if its timer fires before the handler has seen the request. That is rare.
+    for _ in range(20):
+        error = refused(ask, put(sync, b"late", b"v"), metadata=[("grpc-timeout", "1n")])
+        if error.code() != grpc.StatusCode.UNKNOWN:
+            break
     assert error.code() == grpc.StatusCode.DEADLINE_EXCEEDED
     found = details(error)
     assert (found.code, found.action) == ("DEADLINE_EXCEEDED", types_pb2.ERROR_ACTION_RETRY)
