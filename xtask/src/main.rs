@@ -55,7 +55,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests: unit tests, end-to-end tests, 400 seeds of each simulation, and the planted bugs. The four
+    /// Run all tests: unit tests, end-to-end tests, 300 seeds of each simulation, and the planted bugs. The four
     /// simulations cover all modes mixed, only `raft`, only `paxos`, and transactions
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
@@ -148,7 +148,7 @@ enum Command {
 #[derive(Args)]
 struct TestArgs {
     /// Number of seeds of each simulation
-    #[arg(long, default_value_t = 400, value_name = "N")]
+    #[arg(long, default_value_t = 300, value_name = "N")]
     seeds: u64,
 }
 

@@ -95,10 +95,10 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
     let calls = xtask.calls();
     assert!(calls[2].starts_with("test --workspace"), "{calls:?}");
     let programs = [
-        "--seeds 400",
-        "--mode raft --seeds 400",
-        "--mode paxos --seeds 400",
-        "--transactions --seeds 400",
+        "--seeds 300",
+        "--mode raft --seeds 300",
+        "--mode paxos --seeds 300",
+        "--transactions --seeds 300",
         "--seeds 10",
         "--quick",
     ];
