@@ -93,6 +93,7 @@ function create(parent, child) {
 }
 
 function update(element, description) {
+  if (descriptions.get(element) === description) return;
   const old = descriptions.get(element)?.attributes ?? {};
   const { attributes } = description;
   descriptions.set(element, description);

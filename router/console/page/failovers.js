@@ -7,17 +7,17 @@ import { ago, duration, hue, number, plural, printable } from "./format.js";
 import { change } from "./view.js";
 
 const PHASES = [
-  ["detect_ms", "detect"],
-  ["fence_ms", "fence"],
+  ["detect_ms", "detect failure"],
+  ["fence_ms", "elect primary"],
   ["catch_up_ms", "catch up"],
-  ["first_write_ms", "first write"],
+  ["first_write_ms", "then first write"],
 ];
 
 export function failovers(state) {
   const [shown, more] = shortened("failovers", state.failovers, 3);
   return card(
     "failovers",
-    { title: "Failovers", note: "how long each group had no primary" },
+    { title: "Failovers", note: "time until a backup took over" },
     shown.length
       ? el(
           "ol.records",
@@ -38,8 +38,8 @@ function failover(record, now) {
     el(
       "div.line",
       null,
-      el("b", null, `g${group}`),
-      el("span", null, `${keyspace}, ${from === null ? "" : `n${from} `}to n${to}, epoch ${epoch}`),
+      el("b", null, keyspace),
+      el("span", null, `${from === null ? "" : `from n${from} `}to n${to}`),
       el("time", null, ago(now - at_ms)),
       el("b", null, duration(pause_ms)),
     ),
@@ -51,6 +51,7 @@ function failover(record, now) {
     el(
       "div.phases",
       null,
+      el("span", null, `n${to} became the primary of g${group}, in epoch ${epoch}`),
       phases.map(([name, ms]) => el("span", null, `${name} ${duration(ms)}`)),
     ),
   );
@@ -65,7 +66,7 @@ export function certificates(state) {
   );
   return card(
     "certificates",
-    { title: "Loss certificates", note: "acknowledged writes that a failover lost" },
+    { title: "Loss certificates", note: "what each single failover lost" },
     shown.length
       ? el(
           "ol.records",
@@ -84,9 +85,9 @@ export function certificates(state) {
 function certificate(record, { time_ms, cluster }) {
   const { group, keyspace, old_epoch, new_epoch, at_ms, extent_known, waits_for, command } = record;
   const [lost, unacknowledged] = [record.acknowledged_lost, record.never_acknowledged];
-  const verdict = !extent_known ? "extent not known yet" : `${plural(lost, "acknowledged write")} lost`;
+  const verdict = !extent_known ? "loss not known yet" : `${plural(lost, "acknowledged write")} lost`;
   const remark = !extent_known
-    ? `${waits_for === null ? "The old primary" : `n${waits_for}`} reports the writes that only it had when it returns.`
+    ? `When ${waits_for === null ? "the old primary" : `n${waits_for}`} returns, it reports the writes that only it had.`
     : unacknowledged > 0 && `${plural(unacknowledged, "other write was", "other writes were")} never acknowledged.`;
   return el(
     "li.certificate",
@@ -94,12 +95,12 @@ function certificate(record, { time_ms, cluster }) {
     el(
       "div.line",
       null,
-      el("b", null, `g${group}`),
+      el("b", null, keyspace),
       el("span", { class: lost > 0 && "bad" }, verdict),
       at_ms !== null && el("time", null, ago(time_ms - at_ms)),
     ),
-    el("p.note", null, `${keyspace}, epoch ${old_epoch} to ${new_epoch}. `, remark),
-    lost + unacknowledged > 0 && entries(record, cluster.values),
+    el("p.note", null, `Failover of g${group} from epoch ${old_epoch} to ${new_epoch}. `, remark),
+    cluster.values && lost + unacknowledged > 0 && entries(record),
     command && el("code.command", null, command),
   );
 }
@@ -107,7 +108,7 @@ function certificate(record, { time_ms, cluster }) {
 /** The entries that the page has loaded, by certificate. */
 const loaded = new Map();
 
-function entries(record, withKeys) {
+function entries(record) {
   const total = record.acknowledged_lost + record.never_acknowledged;
   const id = `${record.group}/${record.new_epoch}/${record.at_ms}/${total}`;
   if (!loaded.has(id)) {
@@ -117,8 +118,7 @@ function entries(record, withKeys) {
   const pages = loaded.get(id);
   const [shown, more] = shortened(`entries/${id}`, pages.entries, 8);
   const chip = ({ acknowledged, index, writes, write_count }) => {
-    const keys =
-      withKeys && writes.length ? writes.map(({ key }) => printable(key)).join(", ") : `index ${number(index)}`;
+    const keys = writes.length ? writes.map(({ key }) => printable(key)).join(", ") : `index ${number(index)}`;
     const title = `index ${index}, ${plural(write_count, "key")}, ${acknowledged ? "acknowledged" : "never acknowledged"}`;
     return el("li", { class: !acknowledged && "never", title }, keys);
   };

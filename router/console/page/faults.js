@@ -20,6 +20,14 @@ const CLIENTS = [
 /** What a click on a link does. */
 const linkOptions = { delayMs: 40, both: false };
 
+/** The captions above the buttons of the nodes. */
+export const controlNames = () =>
+  el(
+    "span.captions",
+    { "aria-hidden": "true" },
+    ["kill", "pause", "cut", "clock"].map((name) => el("span", null, name)),
+  );
+
 /** The buttons beside the name of a node. */
 export function nodeControls({ id, state, clock_s }, locked) {
   const send = (body) => ({ off: locked, onclick: () => control(`nodes/${id}`, body) });
@@ -58,7 +66,7 @@ export function faults(lab, locked) {
   return card(
     "faults",
     { title: "Faults", tools: heal },
-    el("p.note", null, "Each click on a link slows, cuts or heals it."),
+    el("p.note", null, "Click a network link to slow, cut or heal it."),
     links(lab, locked),
     setting(
       "A slow link adds",

@@ -71,13 +71,24 @@ export function hue(mode) {
   return `hue${modes.indexOf(mode) % HUES}`;
 }
 
+const WRITES_WAIT_FOR = {
+  sync: "all in-sync replicas",
+  async: "the primary only",
+  raft: "a majority",
+  paxos: "a majority",
+};
+
+/** What a write waits for in a mode. Undefined for a mode that the page does not know. */
+export const writesWaitFor = (mode) => WRITES_WAIT_FOR[mode];
+
 /** The name of a keyspace with its mode and colour. */
 export function keyspaceLabel({ name, mode }) {
   return el(
     "span.keyspace",
-    { class: hue(mode), title: `${name}, ${mode}` },
+    { class: hue(mode), title: `keyspace ${name}, replication mode ${mode}` },
     el("i.dot"),
     el("b", null, name),
     ` ${mode}`,
+    el("span.word", null, " mode"),
   );
 }

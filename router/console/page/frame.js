@@ -1,7 +1,7 @@
-// What surrounds the cards: the bar at the top, the login form, and the error of a control.
+// What surrounds the cards: the bar at the top, the glossary, the login form, and the error of a control.
 
 import { hasToken, useToken } from "./api.js";
-import { el, icon, select } from "./dom.js";
+import { card, el, icon, select } from "./dom.js";
 import { age } from "./format.js";
 import { showLive } from "./timeline.js";
 import { change, view } from "./view.js";
@@ -37,6 +37,7 @@ export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
     lab && ["faults", "Faults"],
     lab && ["tradeoff", "Trade-off"],
     cluster.values && ["keys", "Keys"],
+    ["terms", "Terms"],
   ];
   const names = new Set([...keyspaces.map(({ name }) => name), view.keyspace].filter(Boolean));
   const options = [["", "All keyspaces"], ...[...names].map((name) => [name, name])];
@@ -51,8 +52,9 @@ export function topBar({ cluster, headline, keyspaces, lab, time_ms }, lost) {
     { class: view.moment !== null && "past" },
     el("a.skip", { href: "#main" }, "Skip to content"),
     brand(headline.level),
-    el("span.cluster", null, cluster.id),
-    el("span.armed", { hidden: !lab }, lab && "faults enabled"),
+    lab
+      ? el("span.armed", null, "Lab", el("span", null, ": a test cluster that you can break"))
+      : el("span.cluster", null, `cluster ${cluster.id}`),
     el(
       "nav",
       { "aria-label": "Sections" },
@@ -79,6 +81,32 @@ function liveText(now, lost) {
   if (lost) return `${age(lost.ageMs)} old`;
   return view.moment === null ? "Live" : `${age(now - view.moment)} ago`;
 }
+
+const TERMS = [
+  ["Keyspace", "A named set of keys, like a table. Its replication mode decides what a write waits for."],
+  ["Group", "A shard: one part of the keys of a keyspace. It has its own replicas and fails over on its own."],
+  ["Node, replica", "A node is a server process. A replica is the copy of one group on one node."],
+  ["Primary, backup", "The primary of a group orders its writes. The other replicas are backups and copy them."],
+  ["Failover, epoch", "In a failover, a backup becomes the primary. Each election raises the epoch of the group."],
+  ["Acknowledged", "The client received a success. A write counts as lost only if it was acknowledged."],
+  ["Router", "The server that clients connect to. It forwards requests to the nodes, and serves this page."],
+  ["Metadata store", "The service, normally etcd, that records the members of the cluster and its groups."],
+  ["Stale", "A read is stale if it misses an acknowledged write. The staleness is the age of that write."],
+  ["Lease", "A time in which no other replica can become the primary. The primary then answers reads alone."],
+  ["Fenced", "A primary is fenced if it cannot prove that it is still the primary. It then rejects requests."],
+  ["Coordinator", "The process that commits a transaction across groups, by two-phase commit (2PC)."],
+];
+
+/** The glossary. It never changes, so redraws skip it. */
+export const terms = card(
+  "terms",
+  { title: "Terms" },
+  el(
+    "dl",
+    null,
+    TERMS.map(([term, text]) => el("div", null, el("dt", null, term), el("dd", null, text))),
+  ),
+);
 
 /** The error of a control. It floats at the bottom of the window, so that it moves nothing. */
 export function notices() {

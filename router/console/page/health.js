@@ -80,8 +80,8 @@ function facts(state, samples) {
     fact("rate", number(rate(state, samples)), "requests per second"),
     paused.length
       ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true)
-      : fact("latency", p99 == null ? "–" : duration(p99), "write latency, p99"),
-    fact("lost", `${number(lost)}${unknown ? " or more" : ""}`, "acknowledged writes lost", lost > 0),
+      : fact("latency", p99 == null ? "–" : duration(p99), "or less for 99 % of writes"),
+    fact("lost", `${number(lost)}${unknown ? " known so far" : ""}`, "writes lost in all failovers", lost > 0),
   ];
 }
 

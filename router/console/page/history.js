@@ -65,7 +65,7 @@ function merged(elements, changed) {
   return elements.map((element) => byId.get(element.id) ?? element);
 }
 
-/** Sorts the keyspaces by creation, so that a new keyspace changes neither the places nor the colours of others. */
+/** Sorts the keyspaces by the ids of their groups. In the lab, this is the order of their creation. */
 function ordered(state) {
   const keyspaces = state.keyspaces.toSorted((a, b) => a.groups[0] - b.groups[0]);
   for (const { mode } of keyspaces) hue(mode);

@@ -2,10 +2,17 @@
 
 import { get, post } from "./api.js";
 import { card, el, select } from "./dom.js";
-import { duration, nodeNames, number, printable, size } from "./format.js";
+import { duration, nodeNames, number, plural, printable, size } from "./format.js";
 import { change } from "./view.js";
 
 const PAGE_SIZE = 8;
+
+/** What proves the staleness bound of a read, by `staleness_basis` of the receipt. */
+const PROOFS = {
+  lease: "the primary's lease",
+  confirming_round: "asking the backups",
+  heartbeat_ack: "a recent heartbeat",
+};
 
 const browser = {
   keyspace: null,
@@ -54,7 +61,7 @@ export function keys(keyspaces, writable) {
   );
   return card(
     "keys",
-    { title: "Keys", note: "read when you ask, with a receipt", tools },
+    { title: "Keys", note: "each read returns a receipt that states its guarantee", tools },
     el("div.browser", null, el("div", null, searchForm(), keyList()), el("div", null, slip(), writable && writeForm())),
   );
 }
@@ -189,15 +196,14 @@ function receiptLines(receipt, value, written) {
   return [
     lines("dl", [
       ["size", value?.truncated && size(value.length)],
-      ["asked", receipt.asked],
-      ["achieved", receipt.achieved],
+      ["level asked", receipt.asked],
+      ["level achieved", receipt.achieved],
       ["served by", `n${receipt.replica}, ${receipt.role}`],
       ["group", `g${receipt.group}, epoch ${receipt.epoch}`],
-      ["index", number(receipt.index)],
-      ["proof", receipt.staleness_basis?.replaceAll("_", " ")],
-      ["rounds", String(receipt.rounds)],
+      ["log position", number(receipt.index)],
+      ["waited for", receipt.rounds ? `${plural(receipt.rounds, "round trip")} to replicas` : "no other replica"],
       ["elapsed", duration(receipt.elapsed_us / 1000)],
     ]),
-    lines("dl.total", [total]),
+    lines("dl.total", [total, ["proved by", !written && PROOFS[receipt.staleness_basis]]]),
   ];
 }

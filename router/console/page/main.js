@@ -6,7 +6,7 @@ import { follow, hasLabKey, takeLabKey } from "./api.js";
 import { draw, el } from "./dom.js";
 import { certificates, failovers } from "./failovers.js";
 import { faults } from "./faults.js";
-import { gate, notices, restoreTheme, topBar } from "./frame.js";
+import { gate, notices, restoreTheme, terms, topBar } from "./frame.js";
 import { health } from "./health.js";
 import { filtered, History } from "./history.js";
 import { keys } from "./keys.js";
@@ -42,7 +42,7 @@ function page() {
   if (!live) return gate(connection.error);
   const state = filtered(view.moment === null ? live : history.at(view.moment), view.keyspace);
   const lost = lostConnection();
-  const { version, router } = live.cluster;
+  const { id, version, router } = live.cluster;
   return [
     topBar(live, lost),
     el(
@@ -50,12 +50,13 @@ function page() {
       { id: "main", tabindex: -1, class: lost && "old" },
       health(state, history.samples, lost),
       live.lab && state.lab ? labCards(state, lost) : operationsCards(state),
+      terms,
       notices(),
     ),
     el(
       "footer",
       null,
-      `Fulcrum ${version}, router ${router}. `,
+      `Fulcrum ${version}, cluster ${id}, router ${router}. `,
       live.lab ? "This cluster exists only while the lab runs." : "This page cannot change the cluster.",
     ),
   ];

@@ -1,8 +1,8 @@
 // The matrix of nodes and groups, and the explanation of the chosen group.
 
 import { card, el, icon } from "./dom.js";
-import { nodeControls } from "./faults.js";
-import { age, hue, keyspaceLabel, nodeNames, number, plural } from "./format.js";
+import { controlNames, nodeControls } from "./faults.js";
+import { age, hue, keyspaceLabel, nodeNames, number, plural, writesWaitFor } from "./format.js";
 import { change, view } from "./view.js";
 
 /** With more groups, cells are squares without text. */
@@ -12,11 +12,14 @@ const MAX_COLUMNS = 200;
 /** An in-sync replica shows its lag from this many entries. Less is normal under load. */
 const VISIBLE_LAG = 10;
 
+/** The style of a cell, its text in narrow cells, and its meaning. */
 const LEGEND = [
-  ["primary", "primary, with its epoch"],
-  ["backup", "in sync"],
-  ["learner", "catching up"],
-  ["gone", "no answer"],
+  ["primary", "P", "primary; elections raise its epoch"],
+  ["backup", "", "backup, in sync"],
+  ["learner", "", "catching up, −N entries"],
+  ["backup waiting", "…", "waits for a primary"],
+  ["gone", "×", "down, silent or stalled"],
+  ["absent", "·", "no replica"],
 ];
 
 const STATES = {
@@ -32,15 +35,18 @@ export function replicas(state, width, locked) {
   const legend = el(
     "ul.legend",
     null,
-    LEGEND.map(([look, text]) => el("li", null, el("i.key", { class: look }), text)),
+    LEGEND.map(([look, brief, text]) => el("li", null, el("i.key", { class: look, "data-brief": brief }), text)),
   );
-  const header = { title: "Replicas", tools: legend };
+  const header = {
+    title: "Replicas",
+    note: "A keyspace splits its keys into groups (columns), with copies on several nodes (rows).",
+  };
   const summarised = state.groups.length > MAX_COLUMNS;
   const groups = summarised ? state.groups.filter(hasProblem).slice(0, MAX_COLUMNS) : state.groups;
   const columns = state.keyspaces.flatMap(({ name }) => groups.filter((group) => group.keyspace === name));
   const chosen = columns.find((group) => group.id === view.group) ?? columns[0];
   const step = (by) => change({ group: columns.at((columns.indexOf(chosen) + by) % columns.length).id });
-  const room = width < 560 ? width : width - (state.lab ? 188 : 120);
+  const room = width < 560 ? width : width - (state.lab ? 216 : 120);
   const dense = columns.length > MAX_LABELLED;
   const look = !chosen ? "nodes-only" : dense ? "dense" : room / columns.length < 56 ? "brief" : "";
   const tables = chunks(columns, dense ? Math.floor(room / 11) : MAX_LABELLED);
@@ -53,6 +59,7 @@ export function replicas(state, width, locked) {
       { class: look },
       tables.map((part) => table(state, part, tables[0].length, view.group, locked)),
     ),
+    chosen && legend,
     el("div.detail", null, chosen ? detail(chosen, step) : el("p", null, empty(summarised))),
   );
 }
@@ -61,6 +68,9 @@ function empty(summarised) {
   if (summarised) return `With more than ${MAX_COLUMNS} groups, only groups with a problem get a column.`;
   return ["No keyspace exists yet. Create one with ", el("code.command", null, "fulcrum keyspace create NAME")];
 }
+
+/** The heading of a column. Outside `fulcrum dev` and the lab, ids have up to 10 digits and differ at their end. */
+const shortName = (id) => (id < 1000 ? `g${id}` : `…${String(id).slice(-3)}`);
 
 function hasProblem({ writable, replicas, in_sync }) {
   return !writable || replicas.some(({ reachable, silent, node }) => !reachable || silent || !in_sync.includes(node));
@@ -95,17 +105,31 @@ function table(state, columns, fullLength, chosen, locked) {
       sets.map((set) => el("div.set", { class: hue(set.keyspace.mode), "--columns": set.groups.length }, content(set))),
       columns.length < fullLength && el("div.set", { "--columns": fullLength - columns.length }),
     );
-  const corner = (text) => el("span.corner", { role: "columnheader" }, el("span.unseen", null, text));
+  const corner = (...content) => el("span.corner", { role: "columnheader" }, content);
   const heading = ({ keyspace, groups }) =>
-    el("span.over", { role: "columnheader", "aria-colspan": groups.length }, keyspaceLabel(keyspace));
+    el(
+      "span.over",
+      { role: "columnheader", "aria-colspan": groups.length },
+      keyspaceLabel(keyspace),
+      writesWaitFor(keyspace.mode) && el("small", null, `writes wait for ${writesWaitFor(keyspace.mode)}`),
+    );
   const name = (group) =>
-    el("span.name", { role: "columnheader", class: !group.writable && "bad" }, el("span", null, `g${group.id}`));
+    el(
+      "span.name",
+      { role: "columnheader", class: !group.writable && "bad" },
+      el("span", { title: `g${group.id}` }, shortName(group.id)),
+    );
   const cells = (node) => (set) => set.groups.map((group) => cell(group, node.id, group.id === chosen));
   return el(
     "div.table",
     { role: "table", "aria-label": "Replicas by node and group" },
-    columns.length > 0 && row({ class: "keyspaces" }, corner("Keyspace"), heading),
-    columns.length > 0 && row({ class: "names" }, corner("Node"), ({ groups }) => groups.map(name)),
+    columns.length > 0 && row({ class: "keyspaces" }, corner(el("span", null, "Keyspace")), heading),
+    columns.length > 0 &&
+      row(
+        { class: "names" },
+        corner(el("span", null, state.lab ? "Node" : "Group"), state.lab && controlNames()),
+        ({ groups }) => groups.map(name),
+      ),
     state.nodes.map((node) =>
       row({ "data-node": node.id }, nodeHeader(node, state.lab, locked, columns.length ? "" : "answers"), cells(node)),
     ),
@@ -135,7 +159,7 @@ function nodeHeader(node, lab, locked, fallback) {
 function cell(group, node, chosen) {
   const replica = group.replicas.find((one) => one.node === node);
   if (!replica) return el("span.cell.none", { role: "cell" });
-  const { look, text, brief, meaning } = appearance(group, replica);
+  const { look, text, epoch, brief, meaning } = appearance(group, replica);
   const attributes = {
     role: "cell",
     class: chosen ? `${look} chosen` : look,
@@ -144,10 +168,10 @@ function cell(group, node, chosen) {
     "data-brief": brief,
     onclick: () => change({ group: group.id }),
   };
-  return el("span.cell", attributes, el("span", null, text));
+  return el("span.cell", attributes, el("span", null, text, epoch && el("small", null, ` epoch ${epoch}`)));
 }
 
-/** The style of a cell, its text, the text for narrow cells, and the explanation. */
+/** The style of a cell, its text and epoch, the text for narrow cells, and the explanation. */
 function appearance(group, { node, role, epoch, reachable, silent, lag_entries }) {
   const leads = group.primary === node;
   const behind = { text: `−${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
@@ -155,16 +179,18 @@ function appearance(group, { node, role, epoch, reachable, silent, lag_entries }
   if (leads && group.ready) {
     return {
       look: "primary",
-      text: `epoch ${group.epoch}`,
-      brief: `e${group.epoch}`,
+      text: "primary",
+      epoch: group.epoch,
+      brief: "P",
       meaning: `primary in epoch ${group.epoch}`,
     };
   }
   if (role === "primary") {
     return {
       look: "gone failed",
-      text: `epoch ${epoch}`,
-      brief: `e${epoch}`,
+      text: "stalled",
+      epoch,
+      brief: "!",
       meaning: `primary of epoch ${epoch}, does not serve`,
     };
   }
@@ -179,11 +205,11 @@ function detail(group, step) {
   const others = group.replicas.filter((replica) => !inSync.includes(replica));
   const commit = Math.max(0, ...group.replicas.map((replica) => replica.commit_index));
   const sentences = [
-    group.ready ? `n${group.primary} leads in epoch ${group.epoch}.` : `its last epoch is ${group.epoch}.`,
+    group.ready ? `n${group.primary} is its primary in epoch ${group.epoch}.` : `Its last epoch is ${group.epoch}.`,
     STATES[group.state],
     inSync.length && `In sync: ${nodeNames(inSync.map(({ node }) => node))}.`,
     ...others.map((replica) => `n${replica.node}: ${appearance(group, replica).meaning}.`),
-    `Commit index ${number(commit)}.`,
+    `${plural(commit, "log entry", "log entries")} committed.`,
   ];
   const button = (label, by, path) =>
     el("button.icon", { "aria-label": label, title: label, onclick: () => step(by) }, icon(path));
@@ -191,7 +217,7 @@ function detail(group, step) {
     el(
       "p",
       { id: "detail" },
-      el("b", null, `g${group.id}`),
+      el("b", null, `Group g${group.id}`),
       ` of ${group.keyspace}: `,
       sentences.filter(Boolean).join(" "),
     ),

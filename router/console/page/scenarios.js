@@ -6,7 +6,7 @@ import { change, control, view } from "./view.js";
 
 const PLAY = "M6 4l10 6-10 6z";
 const VERDICTS = {
-  shown: "Result",
+  shown: "Result of this run",
   not_shown: "The effect did not appear",
   guarantee_broken: "A guarantee was broken",
 };
@@ -90,10 +90,10 @@ function stepOf(text, index, run, history) {
   const begun = run?.steps[index];
   if (!begun) return el("li", null, el("div", null, withCode(text)));
   const current = !run.outcome && index === run.steps.length - 1;
-  const seconds = `${(begun.at_ms / 1000).toFixed(1)} s`;
+  const seconds = `at ${(begun.at_ms / 1000).toFixed(1)} s`;
   // The effect of a step is visible at its end.
   const end = run.began_ms + (run.steps[index + 1]?.at_ms ?? run.took_ms);
-  const label = `${seconds}: show the page at the end of this step`;
+  const label = `Began ${seconds} of the run. Show the page at the end of this step`;
   return el(
     "li",
     { class: current ? "current" : "done", "aria-current": current && "step" },

@@ -4,6 +4,13 @@ import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
 import { duration, keyspaceLabel, limit, list, number, percent, plural, sentence, size } from "./format.js";
 
+const PROMISES = {
+  linearizable: "see every write",
+  bounded: "lag by a set limit",
+  session: "see own writes",
+  eventual: "may lag without limit",
+};
+
 const levelName = (level) => level.split(":")[0];
 
 function table(name, columns, rows) {
@@ -32,7 +39,7 @@ function row(title, cells, attributes) {
 export function costs(state) {
   const header = {
     title: "What each choice costs",
-    note: "median latency and rate of the last 5 s, share answered and staleness of the last minute",
+    note: "latency and rate of the last 5 s; success and staleness of the last minute",
   };
   if (!state.keyspaces.length) return card("costs", header, el("p.none", null, "No keyspace exists yet."));
   const widestFirst = state.keyspaces.toSorted((a, b) => b.levels.length - a.levels.length);
@@ -46,21 +53,22 @@ export function costs(state) {
     });
     return el("tr", null, el("th", { scope: "row" }, keyspaceLabel(keyspace)), cells);
   });
-  return card("costs", header, table("costs", ["Keyspace", ...["write", ...levels].map(title)], rows), more);
+  const heading = (level) => [title(level), el("small", null, PROMISES[level])];
+  return card("costs", header, table("costs", ["Keyspace", ...["write", ...levels].map(heading)], rows), more);
 }
 
 function cost(keyspace, level, measured) {
   const line = (text, bad) => el("small", { class: bad && "bad" }, text);
-  const losses = line(`${number(keyspace.lost)}${keyspace.lost_unknown ? " or more" : ""} lost`, keyspace.lost > 0);
+  const losses = line(
+    `${number(keyspace.lost)} ${keyspace.lost_unknown ? "known lost so far" : "lost in total"}`,
+    keyspace.lost > 0,
+  );
   if (level !== "write" && !keyspace.levels.map(levelName).includes(level)) return el("span.none", null, "not offered");
   if (measured?.answered == null) return [el("span.none", null, "no requests"), level === "write" && losses];
   const { rate, p50_ms, p99_ms, answered, stale_ms } = measured;
   return [
-    el(
-      "div",
-      null,
-      p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, `p99 ${duration(p99_ms)}`)],
-    ),
+    el("div", null, p50_ms === null ? "–" : [el("b", null, duration(p50_ms)), " ", el("span.tail", null, "median")]),
+    p99_ms !== null && line(`99 % within ${duration(p99_ms)}`),
     line(`${number(rate)}/s, ${percent(answered)} ok`, answered < 0.99),
     level === "write" ? losses : line(staleness(level === "linearizable" ? 0 : stale_ms)),
   ];
@@ -89,7 +97,7 @@ export function inDoubt(state) {
   };
   return card(
     "in-doubt",
-    { title: "Transactions in doubt", note: "prepared, decision not known yet" },
+    { title: "Transactions in doubt", note: "hold locks until commit or abort is known" },
     transactions.length ? el("ul.records", null, transactions.map(entry)) : el("p.none", null, "None."),
     more,
   );
@@ -107,7 +115,7 @@ export function sizes(state) {
     });
   return card(
     "sizes",
-    { title: "Size", note: "data counts one copy" },
+    { title: "Size", note: "without the copies on backups" },
     keyspaces.length > 0 && table("sizes", ["Keyspace", "Groups", "Keys", "Data"], keyspaces.map(keyspaceRow)),
     more,
     table("sizes", ["Node", "Primaries", "Replicas", "Free disk"], state.nodes.map(nodeRow)),

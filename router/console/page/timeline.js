@@ -9,7 +9,7 @@ const MAX_LANES = 6;
 /** The height of the row of fault labels, in pixels. */
 const TOP = 14;
 /** The height of the text between two lanes. */
-const GAP = 24;
+const GAP = 22;
 /** The estimated width of a character of a label. */
 const CHARACTER = 6.7;
 /** A curve has at most this many points. */
@@ -49,7 +49,11 @@ export function timeline(state, history, width) {
   );
   return card(
     "timeline",
-    { title: "Acknowledged requests", note: "per second, through this router", tools },
+    {
+      title: "Acknowledged requests",
+      note: "per second, at this router; grey marks faults",
+      tools,
+    },
     chart(state, history, { start, end, width, x }),
     slider(history, end, length),
   );
@@ -66,6 +70,7 @@ function slider(history, end, length) {
     max: 0,
     step: STEP_MS,
     value: String(value),
+    title: "Drag to show the whole page at a past moment",
     "aria-label": "Moment that the page shows",
     "aria-valuetext": value ? `${(-value / 1000).toFixed(1)} seconds before the end of the chart` : "live",
     oninput: move,
@@ -76,7 +81,7 @@ function chart(state, history, scale) {
   const { start, end, width, x } = scale;
   const samples = history.samples.filter((sample) => sample.time_ms >= start && sample.time_ms <= end);
   const keyspaces = busiest(state.keyspaces, samples);
-  const height = keyspaces.length > 2 ? 31 : 58;
+  const height = keyspaces.length > 2 ? 27 : 58;
   const bottom = TOP + Math.max(1, keyspaces.length) * (height + GAP);
   const omitted = state.keyspaces.length - keyspaces.length;
   const faults = (history.live.lab?.faults ?? history.outages).map((fault) => ({
@@ -131,14 +136,15 @@ function joined(spans, slack) {
  */
 function labels(name, spans, y, left, { width, x }) {
   let right = width;
-  return spans.toReversed().map(({ from, texts }) => {
+  return spans.toReversed().map(({ from, texts, bad }) => {
     const start = Math.max(left, x(from));
     const room = right - (right === width ? left : start);
     const text = texts.find((one) => one.length * CHARACTER <= room);
     if (!text) return null;
     const at = Math.min(start, width - text.length * CHARACTER);
     right = at - 10;
-    return el(name, at < start ? { x: width, y, "text-anchor": "end" } : { x: at, y }, text);
+    const place = at < start ? { x: width, "text-anchor": "end" } : { x: at };
+    return el(name, { ...place, y, class: bad && "loss" }, text);
   });
 }
 
@@ -185,14 +191,21 @@ function pauses(name, samples, { failovers, certificates }) {
     const lost = sum(losses, (certificate) => certificate.acknowledged_lost);
     const unknown = losses.some((certificate) => !certificate.extent_known);
     const continues = to === samples.at(-1)?.time_ms;
-    const loss = unknown ? ", loss not known yet" : ended.length && !continues ? `, ${plural(lost, "write")} lost` : "";
+    const verdict = lost ? `${plural(lost, "write")} lost` : "no write lost";
+    const loss = unknown ? ", unknown loss" : ended.length && !continues ? `, ${verdict}` : "";
     // A failover is measured exactly. The polls add up to one interval, so they count only if they show much more.
     const longest = Math.max(0, ...ended.map((failover) => failover.pause_ms));
     const ms = ended.length && to - from < longest + 1000 ? longest : to - from;
     const subject = groups.length > 2 ? `${groups.length} groups` : list(groups.map((id) => `g${id}`));
     const seconds = `${(ms / 1000).toFixed(1)} s`;
-    const texts = [`${subject} paused ${seconds}${loss}`, `paused ${seconds}${loss}`, `${seconds}${loss}`, seconds];
-    return { from, to, texts, labelled: ended.length > 0 || ms >= LABELLED_PAUSE_MS };
+    const texts = [
+      `${subject} paused ${seconds}${loss}${loss && " in this failover"}`,
+      `${subject} paused ${seconds}${loss}`,
+      `paused ${seconds}${loss}`,
+      `${seconds}${loss}`,
+      seconds,
+    ];
+    return { from, to, texts, bad: lost > 0, labelled: ended.length > 0 || ms >= LABELLED_PAUSE_MS };
   });
 }
 
