@@ -29,7 +29,7 @@ const healthy = () => shows(page, "#headline", /^All \d+ groups accept writes$/)
 
 test("the page equals fulcrum status, and hides the key from its address", async () => {
   await matchesStatus(page, lab);
-  assert.equal(await page.textContent(".armed"), "faults enabled");
+  assert.match(await page.textContent(".armed"), /^Lab: /);
   assert.equal(new URL(page.url()).hash, "");
 });
 
@@ -58,7 +58,7 @@ test("a killed node appears within 1.5 s, with its problem and a runbook", async
   });
   t.diagnostic(`${took} ms`);
   await shows(page, "#problems", /n2 does not answer/);
-  await shows(page, "#failovers li", /n2 to n\d, epoch \d.*detect/);
+  await shows(page, "#failovers li", /from n2 to n\d.*epoch \d.*detect/);
   await shows(page, ".fault-text", /n2 killed/);
   await matchesStatus(page, lab);
   const runbook = await page
@@ -69,40 +69,17 @@ test("a killed node appears within 1.5 s, with its problem and a runbook", async
   assert.ok(took < 1500, `${took} ms`);
 });
 
-test("the operations page shows the same outage without any control", async () => {
-  // `fulcrum dev` cannot lose a node, so this page receives the lab's real events without their field `lab`.
-  const operations = await openPage(browser, lab.url.split("#")[0], (opened) =>
-    opened.addInitScript(() => {
-      const parse = JSON.parse;
-      JSON.parse = (text) => parse(text, (name, value) => (name === "lab" ? null : value));
-    }),
-  );
-  await button("Restart n2").click();
-  await healthy();
-  await sleep(25_000);
-  await button("Kill n1").click();
-  await shows(operations, "#problems", /n1 does not answer/);
-  await shows(operations, ".fault-text:first-of-type", /n1 no answer/);
-  await sleep(9000);
-  assert.equal(await operations.locator(".controls, #scenario, #faults, #write").count(), 0);
-  await picture(operations, "operations");
-  await operations.setViewportSize({ width: 390, height: 844 });
-  await sleep(500);
-  await picture(operations, "phone");
-  await review(operations, "outage");
-  assert.deepEqual(operations.faults, []);
-  await operations.close();
-});
-
 test("the slider moves the whole page back, and disables the controls", async () => {
-  await button("Restart n1").click();
+  // The outage must be longer than one step of the slider, which is a tenth of the chart.
+  await sleep(6000);
+  await button("Restart n2").click();
   await healthy();
   await page.focus("#moment");
   await eventually(async () => {
     await page.keyboard.press("PageDown");
-    assert.match(await page.textContent("#problems"), /n1 does not answer/);
+    assert.match(await page.textContent("#problems"), /n2 does not answer/);
   });
-  assert.equal(await page.locator('[data-node="1"] .node.down').count(), 1);
+  assert.equal(await page.locator('[data-node="2"] .node.down').count(), 1);
   assert.ok(await button("Kill n3").isDisabled());
   await shows(page, "#live", /\d+ s ago/);
   await review(page, "past");
@@ -141,7 +118,7 @@ test("links, clocks, the metadata store and the workload work by keyboard, and k
   await button("4 clients").press("Enter");
   await shows(page, "#fact-rate", /^[1-9]\d\d/);
   await button("Next group").press("Enter");
-  await shows(page, "#detail", /^g2 of orders/);
+  await shows(page, "#detail", /^Group g2 of orders/);
 });
 
 test("the page stays usable while 3 of 5 nodes are paused or killed", async () => {

@@ -1,4 +1,4 @@
-// The read-only page of `fulcrum dev`: hostile data, large clusters, the login, and a lost router.
+// The read-only page of `fulcrum dev`: hostile data, large clusters, and a lost router.
 
 const assert = require("node:assert/strict");
 const http = require("node:http");
@@ -44,14 +44,15 @@ test("the page equals fulcrum status, and pages through the keys", async () => {
   await eventually(async () => {
     const [{ groups, data }] = (await dev.cli("status")).keyspaces;
     assert.equal(data.keys, 12);
-    assert.deepEqual(await rows(page, "[data-keyspace]"), [["orders sync", `${groups}`, "12", `${data.bytes} B`]]);
+    assert.deepEqual(await rows(page, "[data-keyspace]"), [["orders sync mode", `${groups}`, "12", `${data.bytes} B`]]);
   });
   await listKeys("order/");
-  await shows(page, "#receipt", /order\/10paid 10askedlinearizable/);
+  await shows(page, "#receipt", /order\/10paid 10level askedlinearizable/);
+  await shows(page, "#receipt .total", /proved by(the primary's lease|asking the backups)$/);
   await page.getByRole("button", { name: "Next", exact: true }).click();
   await page.getByRole("button", { name: "order/21" }).click();
   await page.selectOption("#keys-level", "eventual");
-  await shows(page, "#receipt", /paid 21askedeventual/);
+  await shows(page, "#receipt", /paid 21level askedeventual/);
 });
 
 test("hostile keys and values appear as text", async () => {
@@ -105,38 +106,13 @@ test("the theme button overrides the system, also after a reload", async () => {
   await page.reload();
 });
 
-test("the page asks for a token after status 401, and sends it only as a header", async () => {
-  // `fulcrum dev` has no tokens, so the test rejects the requests. The tests of `fulcrum-console` cover real tokens.
-  const rejected = { status: 401, json: { error: { code: "UNAUTHENTICATED", message: "the token is not valid" } } };
-  const guard = (route) =>
-    route.request().headers().authorization === "Bearer valid" ? route.continue() : route.fulfill(rejected);
-  const guarded = await openPage(browser, dev.url, (opened) => opened.route("**/api/**", guard));
-  const signIn = async (token) => {
-    await guarded.getByLabel("Token").fill(token);
-    await guarded.keyboard.press("Enter");
-  };
-  await signIn("wrong");
-  await shows(guarded, "[role=alert]", /not valid/);
-  await review(guarded, "login");
-  await signIn("valid");
-  await shows(guarded, "#key-list", /order\/10/);
-  assert.deepEqual(
-    [guarded.url(), await guarded.context().cookies(), await guarded.evaluate(() => localStorage.length)],
-    [dev.url, [], 0],
-  );
-  await guarded.getByRole("button", { name: "Sign out" }).click();
-  await shows(guarded, "h1", /Sign in/);
-  assert.deepEqual(guarded.faults, []);
-  await guarded.close();
-});
-
 test("64 groups are squares, and over 200 groups are counts", async () => {
   await createKeyspace("events", 60);
   await matchesStatus(page, dev);
   assert.equal(await page.locator(".dense .cell.primary").count(), 64);
   await review(page, "64-groups");
   for (const name of ["logs", "metrics", "traces"]) await createKeyspace(name, 50);
-  await shows(page, ".counts", /traces sync50 groups, all in sync/);
+  await shows(page, ".counts", /traces sync mode50 groups, all in sync/);
   await eventually(async () => assert.equal(await page.locator(".cell").count(), 0));
   await picture(page, "214-groups");
   await page.selectOption("#filter", "logs");

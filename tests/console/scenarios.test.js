@@ -84,8 +84,9 @@ test("the page lists the writes that fulcrum failover report calls lost", async 
     assert.equal(await page.textContent("#fact-lost"), lost.toLocaleString("en-US"));
   });
   await page.waitForSelector(".certificate .entries li:not(.never)");
-  await shows(page, '[data-lane="feed"]', /paused \d\.\d s, [1-9]\d* writes? lost/);
-  await shows(page, '[data-lane="orders"]', /paused \d\.\d s, 0 writes lost/);
+  await shows(page, '[data-lane="feed"] .loss', /paused \d\.\d s, [1-9]\d* writes? lost/);
+  await shows(page, '[data-lane="orders"]', /paused \d\.\d s, no write lost/);
+  assert.equal(await page.locator('[data-lane="orders"] .loss').count(), 0, "only a loss is red");
   await sleep(8000);
   await page.evaluate(() => scrollTo(0, 0));
   await picture(page, "lab");

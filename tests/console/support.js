@@ -14,32 +14,45 @@ const { FULCRUM_CHROMIUM, FULCRUM_PICTURES, FULCRUM_PROGRAM } = process.env;
 const TIMEOUT_MS = 30_000;
 const SIZES = { desktop: [1440, 900], tablet: [1024, 768], phone: [390, 844] };
 
-/** Starts `fulcrum lab` or `fulcrum dev` on free ports, and waits until it is ready. */
-async function startCluster(command, consoleAddress = "127.0.0.1:0") {
-  const flags = ["-o", "json", "--listen", "127.0.0.1:0", "--console-listen", consoleAddress];
-  const child = spawn(FULCRUM_PROGRAM, [command, ...flags], { stdio: ["ignore", "pipe", "pipe"] });
+/** Starts a process. `stop` ends it, and `failed` rejects with the end of its log when it ends. */
+function start(program, args, env) {
+  const child = spawn(program, args, { stdio: ["ignore", "pipe", "pipe"], env: { ...process.env, ...env } });
   const exited = once(child, "exit");
   let log = "";
   child.stderr.on("data", (data) => (log = (log + data).slice(-4000)));
-  const failed = exited.then(() => assert.fail(`fulcrum ${command} ended:\n${log}`));
-  const [line] = await Promise.race([once(readline.createInterface(child.stdout), "line"), failed]);
-  const ready = JSON.parse(line);
-  const cli = async (...args) => {
-    const running = promisify(execFile)(FULCRUM_PROGRAM, ["--router", ready.router, "-o", "json", ...args], {
-      maxBuffer: 1 << 26,
-    });
-    // `fulcrum status` prints its result even if its exit code reports a problem of the cluster.
-    const { stdout } = await running.catch((error) =>
-      args[0] === "status" && error.stdout ? error : Promise.reject(error),
-    );
-    return JSON.parse(stdout);
-  };
-  const stop = async () => {
+  const failed = exited.then(() => assert.fail(`${program} ${args.join(" ")} ended:\n${log}`));
+  failed.catch(() => {});
+  const stop = async (signal = "SIGTERM") => {
     child.kill("SIGCONT");
-    child.kill("SIGTERM");
+    child.kill(signal);
     await exited;
   };
-  return { url: ready.page ?? ready.console, process: child, cli, stop };
+  return { process: child, failed, stop };
+}
+
+/** Waits for the line of JSON that a process prints when it is ready. */
+async function ready(started) {
+  const [line] = await Promise.race([once(readline.createInterface(started.process.stdout), "line"), started.failed]);
+  return JSON.parse(line);
+}
+
+/** Runs the command `fulcrum`, and returns its JSON. */
+async function fulcrum(args, env) {
+  const options = { maxBuffer: 1 << 26, env: { ...process.env, ...env } };
+  // `fulcrum status` prints its result even if its exit code reports a problem of the cluster.
+  const { stdout } = await promisify(execFile)(FULCRUM_PROGRAM, ["-o", "json", ...args], options).catch((error) =>
+    args[0] === "status" && error.stdout ? error : Promise.reject(error),
+  );
+  return JSON.parse(stdout);
+}
+
+/** Starts `fulcrum lab` or `fulcrum dev` on free ports, and waits until it is ready. */
+async function startCluster(command, consoleAddress = "127.0.0.1:0") {
+  const flags = ["-o", "json", "--listen", "127.0.0.1:0", "--console-listen", consoleAddress];
+  const started = start(FULCRUM_PROGRAM, [command, ...flags]);
+  const addresses = await ready(started);
+  const cli = (...args) => fulcrum(args, { FULCRUM_ROUTER: addresses.router });
+  return { ...started, url: addresses.page ?? addresses.console, cli };
 }
 
 function startBrowser() {
@@ -89,7 +102,11 @@ function matchesStatus(page, cluster) {
     const expected = status.groups.flatMap((group) =>
       group.replicas.map(({ node, reachable }) => {
         const serving =
-          group.primary === node ? `epoch ${group.epoch}` : group.in_sync.includes(node) ? "in sync" : "learner";
+          group.primary === node
+            ? `primary epoch ${group.epoch}`
+            : group.in_sync.includes(node)
+              ? "in sync"
+              : "learner";
         return `g${group.id} n${node} ${reachable ? serving : "down"}`;
       }),
     );
@@ -105,7 +122,7 @@ function matchesStatus(page, cluster) {
       (await rows(page, "#sizes [data-node]")).map((row) => row.slice(0, 3)),
       nodes,
     );
-    assert.equal(await page.textContent(".cluster"), status.cluster_id);
+    assert.ok((await page.textContent("footer")).includes(`cluster ${status.cluster_id},`));
   });
 }
 
@@ -145,13 +162,16 @@ async function review(page, name) {
 
 module.exports = {
   eventually,
+  fulcrum,
   matchesStatus,
   openPage,
   picture,
+  ready,
   review,
   rows,
   shows,
   sleep,
+  start,
   startBrowser,
   startCluster,
 };

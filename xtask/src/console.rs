@@ -1,7 +1,7 @@
 //! `cargo xtask console test`: tests the web console in a headless Chromium.
 //!
-//! The tests are in `tests/console`. They start `fulcrum lab` and `fulcrum dev` themselves. This module finds the
-//! browser, installs the packages that drive it, and builds the programs.
+//! The tests are in `tests/console`. They start `fulcrum lab`, `fulcrum dev` and a cluster with etcd themselves. This
+//! module finds the browser, installs the packages that drive it, and builds the programs.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -22,8 +22,8 @@ Examples:
   cargo xtask console test                 run all tests, and write screenshots to target/console/pictures
   cargo xtask console test lab operations  run only these files of tests/console
 
-Needs Node.js (20 or newer) with npm, and Chromium. Set FULCRUM_CHROMIUM to the path of a browser
-that is not on the path. npm installs packages only into target/console.
+Needs Node.js (20 or newer) with npm, etcd, and Chromium. Set FULCRUM_CHROMIUM to the path of a
+browser that is not on the path. npm installs packages only into target/console.
 Some tests check time limits, so run them on a machine without other load.
 
 Exit codes: 0 success, 1 a test failed, 3 a tool is missing or its packages cannot be installed.";
@@ -66,6 +66,10 @@ pub(crate) fn run(args: &ConsoleArgs) -> Result<u8> {
         eprintln!("error: Chromium is missing; install it, or set FULCRUM_CHROMIUM to its path");
         return Ok(MISSING);
     };
+    if on_path("etcd").is_none() {
+        eprintln!("error: etcd is missing; install it in a folder on the path");
+        return Ok(MISSING);
+    }
     if let Some(missing) = npm::ensure(&tests, &folder)? {
         eprintln!("error: {missing}");
         return Ok(MISSING);
