@@ -182,7 +182,7 @@ pub enum Output {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailoverPhases {
     /// From the old primary's last message until this replica first campaigns. It campaigns by a compare-and-swap, or
-    /// in `raft` and `paxos` by a request for votes.
+    /// in `raft` and `paxos` by a request for votes. For a re-elected primary, it starts at the end of its last term.
     pub detect: Duration,
     /// From the start of the campaign until this replica becomes primary.
     pub fence: Duration,

@@ -17,7 +17,7 @@ use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::{BatchDone, Certificate, StorageError};
 use crate::transport::Network;
 use fulcrum_common::Clock;
-use fulcrum_types::{Mono, NodeId, Now, Operation};
+use fulcrum_types::{GroupId, Mono, NodeId, Now, Operation};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,8 +39,8 @@ pub(crate) enum Inquiry {
     Health(oneshot::Sender<NodeHealth>),
     /// Lowest and highest replicated time among the node's groups, in milliseconds.
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
-    /// Loss certificates stored on the node.
-    Certificates(oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
+    /// Loss certificates stored on the node, of one group or of all groups.
+    Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
 }
 
 /// The part of a node's status that the event loop keeps, outside of [`Node`].
@@ -284,8 +284,11 @@ impl EventLoop {
             Inquiry::GroupTimes(to) => {
                 let _ = to.send(self.node.group_times(now.mono));
             }
-            Inquiry::Certificates(to) => {
-                let _ = to.send(self.node.certificates());
+            Inquiry::Certificates(group, to) => {
+                let _ = to.send(match group {
+                    Some(group) => self.node.certificates_of(group),
+                    None => self.node.certificates(),
+                });
             }
         }
     }

@@ -15,6 +15,10 @@ pub(super) struct Failover {
     heard: Mono,
     /// The primary that sent that message.
     followed: Option<NodeId>,
+    /// Whether this replica was primary in the last status.
+    leads: bool,
+    /// When this replica last led the group. A primary hears no other primary, so `heard` is older than its term.
+    led_until: Mono,
     /// When this replica started its current campaign to become primary.
     campaigned: Option<Mono>,
     /// The last epoch for which this replica campaigned.
@@ -32,6 +36,8 @@ impl Failover {
         Self {
             heard: now,
             followed: None,
+            leads: false,
+            led_until: now,
             campaigned: None,
             proposed: Epoch::ZERO,
             epoch: Epoch::ZERO,
@@ -70,7 +76,10 @@ impl Failover {
     /// Updates the durations of the failover phases from the core's status. Returns the durations only once, when the
     /// new primary becomes ready to serve.
     pub(super) fn follow(&mut self, status: &CoreStatus, now: Mono) -> Option<FailoverPhases> {
-        if status.role != Role::Primary {
+        if std::mem::replace(&mut self.leads, status.role == Role::Primary) {
+            self.led_until = now;
+        }
+        if !self.leads {
             self.awaiting = false;
             return None;
         }
@@ -81,7 +90,7 @@ impl Failover {
             self.ready = None;
             self.awaiting = true;
             self.phases = FailoverPhases {
-                detect: campaigned.since(self.heard),
+                detect: campaigned.since(self.heard.max(self.led_until)),
                 fence: now.since(campaigned),
                 ..Default::default()
             };

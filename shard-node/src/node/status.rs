@@ -37,6 +37,8 @@ pub struct NodeStatus {
     pub pinned: usize,
     /// Bytes staged and not durable yet.
     pub staged_bytes: usize,
+    /// Number of records that the node has added to its loss certificates since it started.
+    pub certificate_writes: u64,
     /// Space on the node's disk. None if unknown.
     pub disk: Option<DiskSpace>,
     /// Why the node must stop, if it must.
@@ -112,6 +114,7 @@ impl Node {
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
             staged_bytes: self.context.io.store.pending_bytes(),
+            certificate_writes: self.context.io.store.certificate_writes(),
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             fatal: self.fatal.clone(),
@@ -151,9 +154,14 @@ impl Node {
         let here = self.replicas.keys().chain(self.stopped.keys());
         let all_groups: BTreeSet<&GroupId> = here.chain(&self.certified).collect();
         for group in all_groups {
-            all.extend(certificates(&self.context.io.store, *group)?);
+            all.extend(self.certificates_of(*group)?);
         }
         Ok(all)
+    }
+
+    /// Like [`Node::certificates`], but reads only the certificates of one group.
+    pub(crate) fn certificates_of(&self, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
+        certificates(&self.context.io.store, group)
     }
 
     /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index

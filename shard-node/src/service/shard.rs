@@ -123,7 +123,8 @@ impl internal::shard_server::Shard for ShardService {
         request: Request<internal::CertificatesRequest>,
     ) -> Result<Response<internal::CertificatesResponse>, Status> {
         let request = request.into_inner();
-        let kept = self.context.inquire(Inquiry::Certificates).await?;
+        let group = (request.group != 0).then_some(GroupId(request.group));
+        let kept = self.context.inquire(|to| Inquiry::Certificates(group, to)).await?;
         let kept = kept.map_err(|error| {
             error_to_status(&RequestError::Stopped {
                 reason: error.to_string(),
@@ -134,11 +135,8 @@ impl internal::shard_server::Shard for ShardService {
             let held = groups.iter().find(|status| status.group == group);
             held.map_or_else(String::new, |status| status.name.clone())
         };
-        let asked = kept
-            .into_iter()
-            .filter(|kept| request.group == 0 || kept.group.0 == request.group);
         let mut response = internal::CertificatesResponse::default();
-        for kept in asked {
+        for kept in kept {
             response.notes.extend(notes_to_wire(&kept));
             let keyspace = keyspace(kept.group);
             let parts = certificate_to_wire(node.node, &keyspace, kept, request.with_entries);
@@ -266,6 +264,7 @@ fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>, health: &NodeHealt
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,
         commit_waits: commit_waits.collect(),
+        certificate_writes: node.certificate_writes,
     }
 }
 

@@ -68,17 +68,17 @@ pub struct EpochNeverLed {
 
 pub(super) fn open(store: &mut Store, group: GroupId, new_epoch: Epoch, opening: &Opening) {
     let key = certificate_key(group, new_epoch, OPENING);
-    store.put(Space::Certificates, key, codec::encode_opening(opening));
+    store.put_certificate(key, codec::encode_opening(opening));
 }
 
 pub(super) fn note_empty(store: &mut Store, group: GroupId, epoch: Epoch) {
     let key = certificate_key(group, epoch, EMPTY);
-    store.put(Space::Certificates, key, codec::encode_number(epoch.0));
+    store.put_certificate(key, codec::encode_number(epoch.0));
 }
 
 pub(super) fn note_never_led(store: &mut Store, group: GroupId, last: Epoch, never_led: &EpochNeverLed) {
     let key = certificate_key(group, last, NEVER_LED);
-    store.put(Space::Certificates, key, codec::encode_never_led(never_led));
+    store.put_certificate(key, codec::encode_never_led(never_led));
 }
 
 /// Stores diverged entries, unless the same record exists already.
@@ -93,11 +93,8 @@ pub(super) fn record(store: &mut Store, group: GroupId, divergence: &Divergence)
         }
         count += 1;
     }
-    store.put(
-        Space::Certificates,
-        certificate_key(group, divergence.new_epoch, OPENING + 1 + count),
-        record,
-    );
+    let key = certificate_key(group, divergence.new_epoch, OPENING + 1 + count);
+    store.put_certificate(key, record);
     Ok(())
 }
 

@@ -45,6 +45,8 @@ pub struct Store {
     dead: Vec<DeadState>,
     /// The batch that deletes the last records of a removed group.
     removed_with: Option<BatchId>,
+    /// Number of records added to loss certificates since the store was opened.
+    certificate_writes: u64,
 }
 
 impl Store {
@@ -63,6 +65,7 @@ impl Store {
             deferred_max: DEFERRED_BYTES,
             dead: Vec::new(),
             removed_with: None,
+            certificate_writes: 0,
         }
     }
 
@@ -76,6 +79,18 @@ impl Store {
     /// Sets a value. Reads see it at once. It becomes durable with the batch that [`Store::require`] returns.
     pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
         self.open.set(space, key, Some(value));
+    }
+
+    /// Sets a record of a loss certificate, and counts the write.
+    pub(super) fn put_certificate(&mut self, key: Bytes, record: Bytes) {
+        self.certificate_writes += 1;
+        self.put(Space::Certificates, key, record);
+    }
+
+    /// Returns the number of records added to loss certificates since the store was opened.
+    #[must_use]
+    pub fn certificate_writes(&self) -> u64 {
+        self.certificate_writes
     }
 
     /// Sets the value of a key that must not exist yet. If the key is deleted before this change is written to disk,

@@ -169,7 +169,9 @@ fn an_async_failover_records_what_it_lost() {
         "expected a certificate without diverged entries: {opened:?}"
     );
     world.start(old);
+    assert_eq!(world.nodes[&old].status().certificate_writes, 0);
     world.until_in_sync(3);
+    assert!(world.nodes[&old].status().certificate_writes > 0);
     let reported = world.nodes[&old].certificates().unwrap();
     let entries: Vec<_> = reported
         .iter()

@@ -76,6 +76,28 @@ fn a_replica_without_a_majority_rejects_requests_with_the_reason() {
 }
 
 #[test]
+fn the_detect_phase_of_a_re_elected_primary_excludes_its_previous_term() {
+    let mut world = raft();
+    let primary = world.primary();
+    world.until_in_sync(3);
+    world.pass(30_000);
+    let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != primary).collect();
+    others.iter().for_each(|node| world.crash(*node));
+    // Only the primary has this entry, so it does not vote for another replica.
+    world.ask(primary, write(vec![put("a", "1")])).unwrap_err();
+    world.pass(3_000);
+    world.observed.clear();
+    world.start(others[0]);
+    world.pass(6_000);
+    assert_eq!(world.primary(), primary);
+    let detect = world.observed.iter().find_map(|(_, o)| match o {
+        Observation::TookOver { phases, .. } => Some(phases.detect),
+        _ => None,
+    });
+    assert!(detect.unwrap() < Duration::from_secs(15), "{detect:?}");
+}
+
+#[test]
 fn a_backup_with_a_primary_does_not_miss_the_other_backups() {
     let mut world = raft();
     let primary = world.primary();
