@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 /// Deadline of a read. It is longer than a failover with the default timing.
@@ -154,13 +155,13 @@ impl Inspector {
         self.run(first_page).await
     }
 
-    /// Runs a call on the router's thread.
+    /// Runs a call on the router's thread. Dropping the future cancels the call.
     async fn run<T: Send + 'static>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static,
     ) -> Result<T, RequestError> {
         let limited = async { tokio::time::timeout(2 * DEADLINE, call).await };
-        match self.runtime.spawn(limited).await {
+        match AbortOnDropHandle::new(self.runtime.spawn(limited)).await {
             Ok(Ok(Ok(response))) => Ok(response.into_inner()),
             Ok(Ok(Err(status))) => Err(error_from_status(&status)),
             Ok(Err(_)) => Err(RequestError::DeadlineExceeded),

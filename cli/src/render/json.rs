@@ -4,9 +4,11 @@ use super::text::is_harmful;
 use super::units::latency;
 use crate::value::Encoding;
 use fulcrum_types::{NodeId, Receipt, Role, StalenessBasis};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::time::Duration;
+
+pub use fulcrum_console::json::receipt as receipt_json;
 
 /// Largest integer that every JSON parser reads exactly. jq and JavaScript store numbers as 64-bit floats.
 const EXACT_MAX: u64 = (1 << 53) - 1;
@@ -57,43 +59,9 @@ fn exact(value: &Value) -> Cow<'_, Value> {
     })
 }
 
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
 /// Whether the receipt belongs to a read. Only the receipt of a write lists acknowledging replicas.
 fn is_read(receipt: &Receipt) -> bool {
     receipt.acknowledged_by.is_empty()
-}
-
-/// Returns a receipt as JSON. Omits the replication fields for a read, and the staleness fields for a write.
-#[must_use]
-pub fn receipt_json(receipt: &Receipt) -> Value {
-    let mut json = json!({
-        "mode": receipt.mode.name(),
-        "asked": receipt.asked.to_string(),
-        "achieved": receipt.achieved.to_string(),
-        "group": receipt.group.0,
-        "replica": receipt.replica.0,
-        "role": receipt.role.name(),
-        "epoch": receipt.epoch.0,
-        "index": receipt.index.0,
-        "acknowledged_by": receipt.acknowledged_by.iter().map(|node| node.0).collect::<Vec<_>>(),
-        "durable": receipt.durable,
-        "staleness_us": receipt.staleness.map(micros),
-        "staleness_basis": receipt.basis.name(),
-        "map_version": receipt.map_version.0,
-        "rounds": receipt.rounds,
-        "elapsed_us": micros(receipt.elapsed),
-    });
-    let meaningless = match is_read(receipt) {
-        true => ["acknowledged_by", "durable"],
-        false => ["staleness_us", "staleness_basis"],
-    };
-    if let Some(fields) = json.as_object_mut() {
-        fields.retain(|name, _| !meaningless.contains(&name.as_str()));
-    }
-    json
 }
 
 /// Formats a receipt as one line: the level achieved, the replica that answered, and the cost.
@@ -154,6 +122,7 @@ pub fn bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[u8], en
 mod tests {
     use super::*;
     use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode};
+    use serde_json::json;
 
     fn read() -> Receipt {
         Receipt {

@@ -109,7 +109,8 @@ fn row(key: &[u8], value: Option<&v1::Value>, limit: usize) -> Value {
     })
 }
 
-/// Lists one page of the entries that the failovers of a group lost. Omits their writes unless `values` is set.
+/// Lists one page of the entries that the failovers of a group lost. Unless `values` is set, the list is empty and no
+/// node is asked.
 pub(crate) async fn lost_entries(
     inspector: &Inspector,
     caller: Caller,
@@ -120,16 +121,19 @@ pub(crate) async fn lost_entries(
     let group = group.parse::<u64>().ok().filter(|group| *group != 0);
     let group = group.ok_or_else(|| invalid("the group must be a number of 1 or more".to_owned()))?;
     let (epoch, page) = (query.number("epoch")?, query.number("page")?.unwrap_or(0));
+    if !values {
+        return Ok(page_of_entries(group, &[], page));
+    }
     let request = v1::FailoverReportRequest {
         group,
         with_entries: true,
     };
     let mut certificates = inspector.failover_report(caller, request).await?.certificates;
     certificates.retain(|one| epoch.is_none_or(|epoch| one.new_epoch == epoch));
-    Ok(page_of_entries(group, &certificates, page, values))
+    Ok(page_of_entries(group, &certificates, page))
 }
 
-fn page_of_entries(group: u64, certificates: &[Certificate], page: u64, values: bool) -> Value {
+fn page_of_entries(group: u64, certificates: &[Certificate], page: u64) -> Value {
     let total: usize = certificates.iter().map(|one| one.entries.len()).sum();
     let skipped = usize::try_from(page).map_or(usize::MAX, |page| page.saturating_mul(ENTRIES_PER_PAGE));
     let entries: Vec<Value> = certificates
@@ -137,13 +141,13 @@ fn page_of_entries(group: u64, certificates: &[Certificate], page: u64, values: 
         .flat_map(|one| one.entries.iter().map(|entry| (one.new_epoch, entry)))
         .skip(skipped)
         .take(ENTRIES_PER_PAGE)
-        .map(|(new_epoch, entry)| lost_entry(new_epoch, entry, values))
+        .map(|(new_epoch, entry)| lost_entry(new_epoch, entry))
         .collect();
     let pages = total.div_ceil(ENTRIES_PER_PAGE);
     json!({"group": group, "total": total, "page": page, "pages": pages, "entries": entries})
 }
 
-fn lost_entry(new_epoch: u64, entry: &LostEntry, values: bool) -> Value {
+fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
     let write = |write: &v1::Write| {
         let value = match &write.mutation {
             Some(v1::write::Mutation::Put(put)) => Some(json::bytes(&put.value, PREVIEW_BYTES)),
@@ -151,7 +155,6 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry, values: bool) -> Value {
         };
         json!({"key": json::bytes(&write.key, PREVIEW_BYTES), "value": value})
     };
-    let shown = if values { WRITES_PER_ENTRY } else { 0 };
     let position = entry.position.unwrap_or_default();
     json!({
         "new_epoch": new_epoch,
@@ -160,7 +163,7 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry, values: bool) -> Value {
         "acknowledged": entry.acknowledged,
         "time_ms": entry.time_ms,
         "write_count": entry.writes.len(),
-        "writes": entry.writes.iter().take(shown).map(write).collect::<Vec<_>>(),
+        "writes": entry.writes.iter().take(WRITES_PER_ENTRY).map(write).collect::<Vec<_>>(),
     })
 }
 
@@ -172,7 +175,7 @@ mod tests {
         let entry = |index| LostEntry {
             position: Some(v1::LogPosition { epoch: 1, index }),
             writes: vec![v1::Write {
-                key: "secret".into(),
+                key: "k".into(),
                 ..v1::Write::default()
             }],
             ..LostEntry::default()
@@ -186,19 +189,12 @@ mod tests {
     #[test]
     fn lost_entries_come_in_pages_of_200() {
         let certificates = [certificate(150), certificate(60)];
-        let page = |number| page_of_entries(1, &certificates, number, true);
+        let page = |number| page_of_entries(1, &certificates, number);
         assert_eq!((&page(0)["total"], &page(0)["pages"]), (&json!(210), &json!(2)));
         assert_eq!(page(0)["entries"].as_array().unwrap().len(), 200);
         assert_eq!(page(1)["entries"][0]["index"], 50);
+        assert_eq!(page(1)["entries"][0]["writes"][0]["key"]["text"], "k");
         assert_eq!(page(u64::MAX)["entries"], json!([]));
-    }
-
-    #[test]
-    fn lost_entries_have_no_keys_if_values_are_hidden() {
-        let entry = |values| page_of_entries(1, &[certificate(1)], 0, values)["entries"][0].clone();
-        assert_eq!(entry(true)["writes"][0]["key"]["text"], "secret");
-        assert_eq!(entry(false)["writes"], json!([]));
-        assert_eq!(entry(false)["write_count"], 1);
     }
 
     #[test]

@@ -23,10 +23,11 @@ pub fn bytes(all: &[u8], limit: usize) -> Value {
     json
 }
 
-/// A receipt, with the field names that the command line uses.
+/// Returns a receipt as JSON. Omits the replication fields for a read, and the staleness fields for a write. The
+/// command line prints the same form.
 #[must_use]
 pub fn receipt(receipt: &Receipt) -> Value {
-    json!({
+    let mut json = json!({
         "mode": receipt.mode.name(),
         "asked": receipt.asked.to_string(),
         "achieved": receipt.achieved.to_string(),
@@ -38,10 +39,20 @@ pub fn receipt(receipt: &Receipt) -> Value {
         "acknowledged_by": receipt.acknowledged_by.iter().map(|node| node.0).collect::<Vec<_>>(),
         "durable": receipt.durable,
         "staleness_us": receipt.staleness.map(micros),
-        "staleness_basis": receipt.staleness.map(|_| receipt.basis.name()),
+        "staleness_basis": receipt.basis.name(),
+        "map_version": receipt.map_version.0,
         "rounds": receipt.rounds,
         "elapsed_us": micros(receipt.elapsed),
-    })
+    });
+    // Only the receipt of a write lists acknowledging replicas.
+    let meaningless = match receipt.acknowledged_by.is_empty() {
+        true => ["acknowledged_by", "durable"],
+        false => ["staleness_us", "staleness_basis"],
+    };
+    if let Some(fields) = json.as_object_mut() {
+        fields.retain(|name, _| !meaningless.contains(&name.as_str()));
+    }
+    json
 }
 
 #[cfg(test)]

@@ -222,8 +222,7 @@ pub(crate) struct Failover {
     pub(crate) epoch: u64,
     /// Time without a serving primary: the sum of the first three phases.
     pub(crate) pause_ms: f64,
-    /// `None` if the new primary followed no other primary before.
-    pub(crate) detect_ms: Option<f64>,
+    pub(crate) detect_ms: f64,
     pub(crate) fence_ms: f64,
     pub(crate) catch_up_ms: f64,
     pub(crate) first_write_ms: Option<f64>,

@@ -22,10 +22,13 @@ use hyper::body::{Frame, Incoming};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, Semaphore};
 
 /// Maximum number of open pages.
 const PAGES: usize = 32;
+/// Maximum number of concurrent reads of keys, values and lost entries. Further reads wait.
+const READS: usize = 4;
 /// Maximum size of a request body for an extension.
 const BODY_BYTES: usize = 64 * 1024;
 
@@ -48,6 +51,8 @@ pub(crate) struct Client {
     pub(crate) peer: SocketAddr,
     /// Notified whenever the client starts a request or takes an event.
     pub(crate) progress: Arc<Notify>,
+    /// Set once a request on this connection has passed the authentication check.
+    pub(crate) authenticated: Arc<AtomicBool>,
 }
 
 /// Everything that the handlers need.
@@ -56,6 +61,7 @@ pub(crate) struct Routes {
     options: ConsoleOptions,
     feed: Arc<Feed>,
     pages: Arc<Semaphore>,
+    reads: Semaphore,
 }
 
 impl Routes {
@@ -65,6 +71,7 @@ impl Routes {
             options,
             feed,
             pages: Arc::new(Semaphore::new(PAGES)),
+            reads: Semaphore::new(READS),
         }
     }
 
@@ -119,6 +126,7 @@ impl Routes {
     fn authenticate(&self, request: &Request<Incoming>, client: &Client) -> Result<Caller, RequestError> {
         let caller = self.inspector.guard().http_client(request, client.peer)?;
         caller.may_look()?;
+        client.authenticated.store(true, Ordering::Relaxed);
         Ok(caller)
     }
 
@@ -144,6 +152,7 @@ impl Routes {
 
     async fn read(&self, caller: Caller, name: &str, query: Query<'_>) -> Response<Bytes> {
         let values = self.options.values;
+        let _permit = self.reads.acquire().await;
         let read = match (name, name.strip_prefix("certificates/")) {
             ("keys" | "value", _) if !values => {
                 let message = "this console shows no keys or values, because router.console_values is false";

@@ -14,11 +14,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
 
-/// Maximum number of connections. Further ones wait in the kernel's queue. A browser opens up to 6 for one page.
+/// Maximum number of connections. A browser opens up to 6 for one page.
 const CONNECTIONS: usize = 256;
 const HEADER_DEADLINE: Duration = Duration::from_secs(10);
 /// A connection is closed if it neither starts a request nor takes an event for this long.
@@ -107,26 +109,42 @@ fn run(source: Source, listener: std::net::TcpListener, stopped: oneshot::Receiv
     })
 }
 
+/// Accepts connections. At the limit, a new connection replaces the oldest unauthenticated one, so a client without a
+/// token cannot lock others out. If all are authenticated, the new connection is closed.
 async fn accept(listener: TcpListener, acceptor: Option<Acceptor>, routes: Arc<Routes>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
-    while let Ok(slot) = slots.clone().acquire_owned().await {
-        match listener.accept().await {
-            Ok((stream, peer)) => {
-                let (acceptor, routes) = (acceptor.clone(), routes.clone());
-                tokio::spawn(async move {
-                    serve(stream, peer, acceptor, routes).await;
-                    drop(slot);
-                });
-            }
+    // Oldest first.
+    let mut open: Vec<(Arc<AtomicBool>, JoinHandle<()>)> = Vec::new();
+    loop {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a connection to the console");
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+                continue;
             }
+        };
+        open.retain(|(_, task)| !task.is_finished());
+        if open.len() >= CONNECTIONS {
+            let mut authenticated = open.iter().map(|(flag, _)| flag.load(Ordering::Relaxed));
+            let Some(oldest) = authenticated.position(|is_authenticated| !is_authenticated) else {
+                tracing::debug!(%peer, "closed a new connection to the console: the limit is reached");
+                continue;
+            };
+            open.remove(oldest).1.abort();
         }
+        let client = Client {
+            peer,
+            progress: Arc::new(Notify::new()),
+            authenticated: Arc::default(),
+        };
+        let authenticated = client.authenticated.clone();
+        let task = tokio::spawn(serve(stream, client, acceptor.clone(), routes.clone()));
+        open.push((authenticated, task));
     }
 }
 
-async fn serve(stream: TcpStream, peer: SocketAddr, acceptor: Option<Acceptor>, routes: Arc<Routes>) {
+async fn serve(stream: TcpStream, client: Client, acceptor: Option<Acceptor>, routes: Arc<Routes>) {
+    let (peer, progress) = (client.peer, client.progress.clone());
     // A failure only delays small responses.
     let _ = stream.set_nodelay(true);
     let connection = match acceptor {
@@ -134,11 +152,6 @@ async fn serve(stream: TcpStream, peer: SocketAddr, acceptor: Option<Acceptor>, 
         None => Some(Connection::Plain(stream, None)),
     };
     let Some(connection) = connection else { return };
-    let progress = Arc::new(Notify::new());
-    let client = Client {
-        peer,
-        progress: progress.clone(),
-    };
     let service = service_fn(move |request| {
         let (routes, client) = (routes.clone(), client.clone());
         client.progress.notify_one();

@@ -62,10 +62,7 @@ impl History {
         let ms = |micros: u64| micros as f64 / 1e3;
         let convert = |(at_ms, wire): &(u64, v1::Failover)| {
             let keyspace = map.keyspace_of(GroupId(wire.group))?;
-            // Detection counts from the last message of another primary. A primary that is elected again has heard none
-            // since, so its figure would include the whole time in which it led.
-            let detect_us = old_primary(wire).map(|_| wire.detect_us);
-            let pause_us = detect_us.unwrap_or(0).saturating_add(wire.fence_us);
+            let pause_us = wire.detect_us.saturating_add(wire.fence_us);
             Some(Failover {
                 at_ms: *at_ms,
                 group: wire.group,
@@ -75,7 +72,7 @@ impl History {
                 to: wire.new_primary,
                 epoch: wire.epoch,
                 pause_ms: ms(pause_us.saturating_add(wire.catch_up_us)),
-                detect_ms: detect_us.map(ms),
+                detect_ms: ms(wire.detect_us),
                 fence_ms: ms(wire.fence_us),
                 catch_up_ms: ms(wire.catch_up_us),
                 first_write_ms: wire.first_acknowledgement_us.map(ms),
@@ -137,20 +134,6 @@ mod tests {
         };
         assert_eq!((found.at_ms, found.first_write_ms), (9_500, Some(9.0)));
         assert_eq!((found.keyspace.as_str(), found.pause_ms), ("feed", 1307.0));
-    }
-
-    #[test]
-    fn the_pause_of_a_re_elected_primary_excludes_the_time_in_which_it_led() {
-        let re_elected = v1::Failover {
-            old_primary: 0,
-            detect_us: 95_000_000,
-            ..failover(2, 500)
-        };
-        let mut history = History::default();
-        history.note_failovers(&[re_elected], 10_000);
-        let found = &history.failovers(&Recording::healthy().map)[0];
-        assert_eq!(found.detect_ms, None);
-        assert!(found.pause_ms < 1_000.0, "{}", found.pause_ms);
     }
 
     #[test]

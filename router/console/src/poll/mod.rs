@@ -1,10 +1,11 @@
 //! Polls the cluster while at least one page is open. All pages share the snapshots.
 //!
 //! Each poll asks every node for its status. The other sources are asked less often: the metadata store once per
-//! second, loss certificates after a change of a group, and transactions only while a primary reports one in doubt. No
-//! source can delay a poll by more than 300 ms, so the page stays current during an outage.
+//! second, loss certificates only after they have changed, and transactions only while a primary reports one in doubt.
+//! No source can delay a poll by more than 300 ms, so the page stays current during an outage.
 
 mod buckets;
+mod certificates;
 pub(crate) mod cluster;
 mod counters;
 pub(crate) mod history;
@@ -13,6 +14,7 @@ mod traffic;
 
 use crate::model::{Cluster, InDoubt, Snapshot};
 use crate::options::ConsoleOptions;
+use certificates::CertificateReader;
 use cluster::ClusterTracker;
 use counters::Counters;
 use fulcrum_common::ClusterMap;
@@ -25,7 +27,6 @@ use fulcrum_types::{GroupId, NodeId, TransactionId};
 use history::History;
 use probe::Probe;
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +40,6 @@ const ANSWER_WAIT: Duration = Duration::from_millis(300);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between two reads of the metadata store.
 const METADATA_EVERY: Duration = Duration::from_secs(1);
-/// Time between two reads of the loss certificates, while the groups do not change.
-const CERTIFICATES_EVERY: Duration = Duration::from_secs(30);
-/// How long after a change of a group each poll reads the loss certificates. An old primary reports its losses shortly
-/// after it has learned of the new epoch.
-const CERTIFICATES_SETTLE: Duration = Duration::from_secs(3);
 /// A prepared transaction is listed from this age on. Younger ones are part of ordinary commits.
 const IN_DOUBT_FROM_MS: u64 = 250;
 
@@ -108,10 +104,8 @@ struct Poller {
     number: u64,
     nodes: BTreeMap<NodeId, Probe<NodeAnswer>>,
     placement: Probe<Option<(v1::status_response::Placement, Vec<v1::status_response::Node>)>>,
-    certificates: Probe<Option<v1::FailoverReportResponse>>,
+    certificates: CertificateReader,
     in_doubt: Probe<Option<v1::ListInDoubtResponse>>,
-    /// A hash of the epochs and roles of all replicas, and when it last changed.
-    roles: Option<(u64, Instant)>,
     cluster: ClusterTracker,
     history: History,
     traffic: TrafficMeter,
@@ -130,12 +124,12 @@ impl Poller {
         let until = Instant::now() + wait;
         self.ask_metadata(inspector, map);
         let answers = self.ask_nodes(inspector, map, until).await;
-        self.ask_details(inspector, &answers, until).await;
+        self.ask_details(inspector, map, &answers, until).await;
 
         let mut status = inspector.merge(&view, &answers);
         let metadata = self.add_placement(&mut status);
         let time_ms = inspector.wall_ms();
-        if let Some(Some(report)) = self.certificates.last() {
+        if let Some(report) = self.certificates.last() {
             self.history.note_certificates(&report.certificates, time_ms);
         }
         let certificates = self.history.certificates();
@@ -197,17 +191,10 @@ impl Poller {
     }
 
     /// Asks for certificates and transactions, if the answers of the nodes suggest that they have changed.
-    async fn ask_details(&mut self, inspector: &Inspector, answers: &NodeAnswers, until: Instant) {
-        let hash = hash_of_roles(answers);
-        let same = self.roles.filter(|(known, _)| *known == hash);
-        let (_, changed) = *self.roles.insert(same.unwrap_or((hash, Instant::now())));
-        let every = match changed.elapsed() < CERTIFICATES_SETTLE {
-            true => Duration::ZERO,
-            false => CERTIFICATES_EVERY,
-        };
+    async fn ask_details(&mut self, inspector: &Inspector, map: &ClusterMap, answers: &NodeAnswers, until: Instant) {
         let (reporter, request) = (inspector.clone(), v1::FailoverReportRequest::default());
         let report = async move { reporter.failover_report(Caller::anyone(), request).await.ok() };
-        self.certificates.ask(every, report);
+        self.certificates.ask(map.version(), answers, report);
 
         let mut replicas = answers.values().flatten().flat_map(|status| &status.replicas);
         if replicas.any(|replica| replica.in_doubt_ms >= IN_DOUBT_FROM_MS) {
@@ -242,17 +229,6 @@ impl Poller {
 /// Extends a time in proportion above 500 groups, because each read of the metadata store lists all groups.
 fn scaled(time: Duration, groups: usize) -> Duration {
     time.mul_f64((groups as f64 / 500.0).max(1.0))
-}
-
-fn hash_of_roles(answers: &NodeAnswers) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    for status in answers.values().flatten() {
-        (status.node, status.boot).hash(&mut hasher);
-        for replica in &status.replicas {
-            (replica.group, replica.epoch, replica.config_version, replica.role).hash(&mut hasher);
-        }
-    }
-    hasher.finish()
 }
 
 fn transactions(map: &ClusterMap, list: &v1::ListInDoubtResponse) -> Vec<InDoubt> {

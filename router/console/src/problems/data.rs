@@ -45,7 +45,8 @@ fn lost(certificates: &[&Certificate]) -> Option<Problem> {
         newest.keyspace,
         counted(lost, "acknowledged write")
     );
-    let effect = "Clients no longer find them. A replay restores the keys that have not changed since.";
+    let effect =
+        "Reads no longer return the lost data. The command writes it again, except to keys that have changed since.";
     let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
     Some(about(problem.command(newest.command.clone()?), certificates))
 }
@@ -54,7 +55,7 @@ fn unknown(certificates: &[&Certificate]) -> Option<Problem> {
     let what = format!("{} may have lost acknowledged writes.", certificates.first()?.keyspace);
     let old = names('n', certificates.iter().filter_map(|one| one.waits_for));
     let old = if old.is_empty() { "the old primary" } else { &old };
-    let effect = format!("The extent is known after a report from {old}.");
+    let effect = format!("The number of lost writes is unknown until the cluster hears from {old} again.");
     let problem = Problem::new("loss-unknown", Warning, what, effect).runbook("acknowledged-writes-lost");
     Some(about(problem.command("fulcrum failover report"), certificates))
 }
@@ -78,7 +79,7 @@ pub(super) fn in_doubt(view: &View<'_>) -> Option<Problem> {
         ),
     };
     let keys = counted(old().map(|one| u64::from(one.locked_keys)).sum(), "locked key");
-    let effect = format!("Writes to {keys} wait until the participants learn the decision of the home group.");
+    let effect = format!("Writes to {keys} wait until each group learns whether its transaction committed.");
     let severity = if oldest_ms > IN_DOUBT_CRITICAL_MS {
         Critical
     } else {

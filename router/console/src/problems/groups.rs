@@ -52,7 +52,7 @@ fn needs_forced_start(_: &View<'_>, groups: &[&Group]) -> Problem {
 fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
     let missing = names('n', groups.iter().flat_map(|group| group.missing_voters.clone()));
     let what = format!("{} no majority: no answer from {missing}.", have(groups));
-    let effect = "Writes and linearizable reads fail until a majority of the voters answers.";
+    let effect = "Writes and linearizable reads fail until a majority of the replicas answers.";
     Problem::new("majority-lost", Critical, what, effect)
 }
 
@@ -70,7 +70,10 @@ fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
-    let what = format!("{} fewer in-sync replicas than min_in_sync.", have(groups));
+    let what = format!(
+        "{} fewer in-sync replicas than the setting min_in_sync requires.",
+        have(groups)
+    );
     let effect = "Writes fail until another replica is in sync. Reads continue.";
     Problem::new("in-sync-below-minimum", Critical, what, effect)
 }
@@ -79,8 +82,12 @@ fn waiting(view: &View<'_>, groups: &[&Group]) -> Problem {
     let silent = names('n', groups.iter().flat_map(|group| group.waits_for.clone()));
     let what = format!("Writes to {} wait for {silent}.", group_names(groups));
     let effect = match view.snapshot.cluster.metadata {
-        true => "The primary gets no answer. Writes continue after the in-sync set or the primary has changed.",
-        false => "The primary gets no answer, and the in-sync set cannot change without the metadata store.",
+        true => {
+            "A replica does not answer its primary. Writes continue when the group drops it from the in-sync set or changes its primary."
+        }
+        false => {
+            "A replica does not answer its primary. Without the metadata store, the group cannot drop it from the in-sync set."
+        }
     };
     Problem::new("writes-wait", Critical, what, effect).runbook("replication-lag")
 }
@@ -107,7 +114,7 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
             "n{node} is {seconds} s behind in {}.",
             counted(groups.len() as u64, "group")
         );
-        let effect = "Its replicas there serve no bounded reads until they have caught up.";
+        let effect = "Reads from these replicas can return old values until they have caught up.";
         let problem = Problem::new("replication-lag", Warning, what, effect);
         Some(problem.about_groups(&groups).about_node(node))
     };
@@ -128,9 +135,8 @@ pub(super) fn slow_replica(view: &View<'_>) -> Option<Problem> {
         group.mode == "sync" && group.writable && follows(group) && write_ms(group) >= SLOW_WRITE_MS
     })?;
     let median = groups.iter().map(|group| write_ms(group)).fold(0.0, f64::max);
-    let what = format!("Sync writes wait for n{node}.");
-    let effect =
-        format!("The median write takes {median:.0} ms. Keyspaces in other modes do not wait for one replica.");
+    let what = format!("Writes to sync keyspaces wait for the slow node n{node}.");
+    let effect = format!("The median write takes {median:.0} ms. Only sync keyspaces wait for every in-sync replica.");
     let problem = Problem::new("slow-replica", Warning, what, effect).runbook("latency-budget-burns");
     Some(problem.about_groups(&groups).about_node(node))
 }

@@ -40,8 +40,8 @@ fn down(view: &View<'_>, node: &Node) -> Option<Problem> {
 
 fn stalled_disk(node: &Node) -> Option<Problem> {
     (node.disk_healthy == Some(false)).then(|| {
-        let what = format!("An fsync at n{} is overdue.", node.id);
-        Problem::new("fsync-slow", Critical, what, "The node stops leading its groups.")
+        let what = format!("The disk of n{} does not finish its writes.", node.id);
+        Problem::new("fsync-slow", Critical, what, "The node stops serving as a primary.")
     })
 }
 
@@ -103,12 +103,12 @@ pub(super) fn router(view: &View<'_>) -> Vec<Problem> {
     if traffic.receipts_violated > 0 {
         let responses = counted(traffic.receipts_violated, "response");
         let what = format!("This router has withheld {responses} with an invalid receipt.");
-        let effect = "A node did not prove the requested level. The clients received errors.";
+        let effect = "A node did not prove the requested consistency level. The clients received errors.";
         problems.push(Problem::new("receipt-violated", Critical, what, effect));
     }
     if traffic.tokens_unreadable {
         let what = "This router cannot read the tokens in the metadata store.";
-        let problem = Problem::new("tokens-unreadable", Critical, what, "Revocations have no effect.");
+        let problem = Problem::new("tokens-unreadable", Critical, what, "Revoked tokens still work here.");
         problems.push(problem.command("fulcrum token list"));
     }
     let rejected = |id, count: u64, most: u64, noun: &str, effect: &str| {

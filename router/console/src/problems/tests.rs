@@ -75,7 +75,10 @@ fn a_loss_is_a_problem_for_15_minutes_and_an_unknown_one_while_its_node_is_down(
     assert!(after(Recording::healthy(), 16, Some(7)).is_none());
     assert!(after(Recording::healthy(), 1, Some(0)).is_none());
     let unknown = after(Recording::healthy().without_node(1), 60, None).unwrap();
-    assert_eq!(unknown.effect, "The extent is known after a report from n1.");
+    assert_eq!(
+        unknown.effect,
+        "The number of lost writes is unknown until the cluster hears from n1 again."
+    );
 }
 
 #[test]

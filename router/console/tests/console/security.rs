@@ -1,9 +1,11 @@
 //! The console changes nothing, and shows only what the caller may see.
 
-use crate::support::{self, Page, get, send, until};
+use crate::support::{self, Page, TIMEOUT, get, send, until};
 use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::auth::text::{INTERNAL, ROOT, Secret};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
 
 const API: [&str; 4] = [
     "/api/events",
@@ -144,4 +146,66 @@ async fn data_needs_a_token_and_a_token_sees_only_its_keyspaces_until_it_is_revo
     client.admin().revoke_token("reader").await.unwrap();
     assert!(!page.events.text().await.contains("secret"));
     assert_eq!(with(&reader, API[0]).await.status, 401);
+}
+
+#[tokio::test]
+async fn at_the_limit_a_new_connection_replaces_the_oldest_unauthenticated_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let (cluster, root) = cluster_with_tokens(folder.path()).await;
+    let console = support::console(&cluster, |_| {}).await;
+    let authorization = format!("Authorization: Bearer {root}");
+    let open_page = async || Page::of(send(&console, "GET /api/events", &["Host: localhost", &authorization]).await);
+    let mut oldest = open_page().await;
+
+    // The console closes a silent connection after 10 s. The test repeats until it is faster than that.
+    until("an eviction", async || {
+        let began = tokio::time::Instant::now();
+        let mut silent = Vec::new();
+        for _ in 0..256 {
+            silent.push(TcpStream::connect(console.address()).await.unwrap());
+        }
+        open_page().await;
+        let closed = tokio::time::timeout(TIMEOUT, silent[0].read(&mut [0])).await;
+        (matches!(closed, Ok(Ok(0))) && began.elapsed().as_secs() < 9).then_some(())
+    })
+    .await;
+
+    let client = support::client(&cluster, Some(&root)).await;
+    support::keyspace(&cluster, &client, "later", "sync").await;
+    let is_current = |state: &serde_json::Value| state["keyspaces"][0]["name"] == "later";
+    oldest.until("the oldest page still gets events", is_current).await;
+}
+
+#[tokio::test]
+async fn a_console_that_hides_values_lists_no_lost_entries() {
+    let mut cluster = support::cluster(3).await;
+    let client = support::client(&cluster, None).await;
+    support::keyspace(&cluster, &client, "feed", "async").await;
+    let (admin, feed) = (client.admin(), client.keyspace("feed"));
+    let group_in_sync = async || {
+        let group = admin.status(None).await.ok()?.groups.pop()?;
+        Some((group.id.0, group.primary?)).filter(|_| group.in_sync.len() == 3)
+    };
+    // On a slow machine, the lease can end before the write arrives. The test then repeats the failover.
+    let began = tokio::time::Instant::now();
+    let group = loop {
+        assert!(began.elapsed() < 2 * TIMEOUT, "no write was lost");
+        let (group, primary) = until("all replicas are in sync", group_in_sync).await;
+        cluster.silence_node(primary);
+        let written = feed.put("secret", "v").await;
+        cluster.crash_node(primary).await;
+        cluster.heal_network();
+        until("a new primary", async || feed.put("k", "w").await.ok()).await;
+        cluster.restart_node(primary).await.unwrap();
+        if written.is_ok_and(|written| written.receipt.replica == primary) {
+            break group;
+        }
+    };
+
+    let path = format!("/api/certificates/{group}");
+    let lists_key = async |console| get(console, &path).await.text().await.contains("secret");
+    let shown = support::console(&cluster, |_| {}).await;
+    let hidden = support::console(&cluster, |options| options.values = false).await;
+    until("the lost key", async || lists_key(&shown).await.then_some(())).await;
+    assert_eq!(get(&hidden, &path).await.json().await["total"], 0);
 }
