@@ -16,9 +16,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "The coordinator dies",
     chapter: Chapter::Replication,
     concept: "2PC",
-    text: "In two-phase commit, a prepared participant holds its locks until it learns the decision. Classic 2PC \
-           therefore blocks when the coordinator dies. Here the participants ask the replicated home group, which \
-           records exactly one decision.",
+    text: "In two-phase commit (2PC), each participating group holds its locks until it learns whether the \
+           transaction committed. Classic 2PC blocks if the coordinator dies in that time, when the transaction is in \
+           doubt. In Fulcrum, one replicated group (the home group) stores the decision, and the participants ask \
+           that group.",
     steps: &[
         "Open 128 accounts, and start a second router as coordinator",
         "Keep 64 transfers in flight, over links that take 100 ms",
@@ -71,7 +72,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     }
     let open = orphans.len();
     stage.note(format!(
-        "{open} transactions are in doubt and hold locks; some may be committed without their participant's knowledge"
+        "{open} transactions are in doubt and hold locks; the participants do not know which of them committed"
     ));
 
     stage.next_step();

@@ -12,10 +12,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Failover without etcd",
     chapter: Chapter::Replication,
     concept: "Consensus",
-    text: "Every failover needs consensus on the next primary. The replicas of raft and paxos reach it themselves, by \
-           the votes of a majority. sync and async leave it to the metadata store, which is etcd in production.",
+    text: "In a failover, the replicas must agree on the next primary. raft and paxos replicas elect it themselves, \
+           by a majority of votes. sync and async replicas need the metadata store (etcd in production) to decide.",
     steps: &[
-        "Select a node that leads a group of each mode",
+        "Select a node that is a primary in each mode",
         "Stop the metadata store, and kill the node",
         "Keep trying to write to orders (sync) and feed (async)",
         "Start the metadata store again",

@@ -9,6 +9,7 @@ use fulcrum_client::{Certificate, GroupStatus};
 use fulcrum_types::{Mode, NodeId, Role};
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -17,15 +18,17 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Lose a write",
     chapter: Chapter::Replication,
     concept: "Replication",
-    text: "A primary dies while its last writes have not reached any backup. A sync keyspace has not acknowledged them \
-           yet, so it loses nothing. An async keyspace has, and the new primary never saw them.",
+    text: "An async primary acknowledges a write before any backup has it, while a sync primary waits for its \
+           backups. If the primary dies in that short time, async loses the write. A plain kill rarely hits that \
+           time, so this scenario first cuts the primary's links.",
     steps: &[
-        "Select a node that leads groups of orders (sync) and feed (async)",
+        "Select a node that is a primary of orders (sync) and feed (async)",
         "Cut its outgoing links, write to both, and kill it 60 ms later",
         "Wait for new primaries",
         "Restart the node, and read back every acknowledged write",
     ],
-    expected: "orders loses no acknowledged write. feed loses at least 1, and its loss certificates list each of them.",
+    expected: "orders loses no acknowledged write. feed loses at least 1. Its loss certificates, the cluster's record \
+               of lost writes, list exactly the writes that are missing.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -44,6 +47,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let cut = Instant::now();
     let last_writes = write_and_kill(stage, node, &orders, &feed).await?;
+    let fault = cut..Instant::now();
 
     stage.next_step();
     let (_, (receipt, took)) = tokio::try_join!(orders.lossless_failover(stage, cut, "1"), feed.failover(cut))?;
@@ -67,6 +71,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
             "feed lost {key}, and no loss certificate lists it"
         )));
     }
+    check_certified_are_missing(stage, node, fault, certified).await?;
     Ok(format!(
         "orders lost 0 of {orders_total} acknowledged writes. feed lost {} of {feed_total}, and a loss certificate \
          lists each of them.",
@@ -126,6 +131,31 @@ async fn read_back(
     Ok((total, missing))
 }
 
+/// Checks that no certified key has a value. The exceptions are writes that were in flight during `fault` and that
+/// `node` did not acknowledge, because the router may have retried them at the new primary.
+async fn check_certified_are_missing(
+    stage: &Stage<'_>,
+    node: NodeId,
+    fault: Range<Instant>,
+    mut certified: BTreeSet<String>,
+) -> Result<(), Failure> {
+    for write in stage.lab.samples(stage.began) {
+        let in_flight = write.began < fault.end && write.began + write.took > fault.start;
+        let unanswered = write.receipt.is_none_or(|receipt| receipt.replica != node);
+        if write.mode == Mode::Async && write.level.is_none() && in_flight && unanswered {
+            certified.remove(&write.key);
+        }
+    }
+    let certified = Vec::from_iter(certified);
+    let missing = stage.lab.missing("feed", &certified).await?;
+    match certified.iter().find(|key| !missing.contains(key)) {
+        Some(key) => Err(Failure::broken(format!(
+            "a loss certificate lists {key}, but feed still has it"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Waits until the loss certificates of the failovers since `before` are complete. Returns the keys that they list as
 /// acknowledged.
 async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTreeSet<String>, Failure> {
@@ -144,7 +174,7 @@ async fn certified_keys(stage: &Stage<'_>, before: &[GroupStatus]) -> Result<BTr
     };
     for one in &certificates {
         stage.note(format!(
-            "loss certificate of {}, epoch {} to {}: {} lost that may have been acknowledged",
+            "the loss certificate of {} (epoch {} to {}) lists {} possibly acknowledged writes as lost",
             one.group, one.old_epoch.0, one.new_epoch.0, one.acknowledged_lost
         ));
     }

@@ -13,18 +13,18 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "The minority side",
     chapter: Chapter::Cap,
     concept: "CAP",
-    text: "One node is cut off and cannot prove that it still leads. It gives up availability for writes and \
-           linearizable reads, while the other side elects new primaries. It still serves eventual reads, and the \
-           staleness bound in their receipts grows.",
+    text: "A partition cuts one node off, and the other nodes choose new primaries. The isolated node refuses writes \
+           and linearizable reads, because it may no longer have the newest data. It still answers eventual reads, \
+           but its values get older for as long as the partition lasts.",
     steps: &[
-        "Select a node that leads groups of orders (sync) and feed (async)",
+        "Select a node that is a primary of orders (sync) and feed (async)",
         "Cut all its links and its metadata store, and write on both sides",
         "Change a key on the majority side, and read it at the isolated node",
         "Read twice from a group in which the isolated node is a backup",
-        "Heal the network",
+        "Heal the network, and read back what the isolated node acknowledged",
     ],
-    expected: "The isolated node acknowledges nothing after its lease of 1 s, and serves only eventual reads. The \
-               other side accepts writes after about 1.3 s.",
+    expected: "The isolated node acknowledges no write after its lease (its right to act as primary) expires within 1 \
+               s. It then answers only eventual reads. The other side accepts writes after about 1.3 s.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -54,8 +54,9 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
         orders.note_failover(stage, &receipt, took);
         Ok((receipt.replica, took))
     };
-    let ((new_primary, took), (), ()) = tokio::try_join!(
+    let ((new_primary, took), _, _, acknowledged) = tokio::try_join!(
         majority,
+        feed.failover(cut),
         write_while_isolated(stage, &orders, cut, Duration::ZERO),
         write_while_isolated(stage, &feed, cut, LEASE),
     )?;
@@ -64,7 +65,13 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let receipt = orders.write_at(new_primary, &orders.key, "2").await?;
     let (key, receipt) = (&orders.key, words::written(&receipt));
     stage.note(format!("{new_primary} changes {key} from 1 to 2 ({receipt})"));
-    stage.note(words::read(&orders.read_at(node, Level::Eventual, None).await?));
+    let got = orders.read_at(node, Level::Eventual, None).await?;
+    stage.note(words::read(&got));
+    if words::value(&got) != "1" {
+        return Err(Failure::not_shown(format!(
+            "the isolated {node} did not return the old value 1"
+        )));
+    }
     match orders.read_at(node, Level::Linearizable, None).await {
         Ok(got) => {
             return Err(Failure::broken(format!(
@@ -90,9 +97,18 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 
     stage.next_step();
     stage.recover().await?;
+    let (lost, total) = (
+        stage.lab.missing(&feed.keyspace, &acknowledged).await?.len(),
+        acknowledged.len(),
+    );
+    let read_back = format!("{feed} lost {lost} of the {total} writes that {node} acknowledged while it was isolated");
+    if lost < total {
+        return Err(Failure::not_shown(read_back));
+    }
+    stage.note(read_back);
     Ok(format!(
-        "{node} acknowledged nothing after its lease and refused a linearizable read. Its staleness bound grew from {} \
-         to {}. The other side accepted writes after {}.",
+        "{node} acknowledged no write after its lease expired, and refused a linearizable read. The possible age of \
+         its values grew from {} to {}. The other side accepted writes after {}.",
         span(first),
         span(second),
         span(took)
@@ -100,17 +116,17 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
 }
 
 /// Writes at the isolated primary until a write after the end of its lease has failed. The mode must not acknowledge a
-/// write that is sent more than `allowed` after the cut.
+/// write that is sent more than `allowed` after the cut. Returns the keys of the acknowledged writes.
 async fn write_while_isolated(
     stage: &Stage<'_>,
     target: &Target,
     cut: Instant,
     allowed: Duration,
-) -> Result<(), Failure> {
-    let (node, key) = (target.primary, target.new_key());
+) -> Result<Vec<String>, Failure> {
+    let (node, mut keys) = (target.primary, Vec::new());
     let mut last = None;
     let error = loop {
-        let sent = cut.elapsed();
+        let (key, sent) = (target.new_key(), cut.elapsed());
         match stage
             .lab
             .write_at(node, &target.keyspace, &key, "1", WRITE_WITHIN)
@@ -122,21 +138,24 @@ async fn write_while_isolated(
                     "{node} acknowledged a write to {target} {sent} after the cut"
                 )));
             }
-            Ok(_) => last = Some(sent),
+            Ok(_) => {
+                last = Some(sent);
+                keys.push(key);
+            }
             Err(error) if sent >= allowed => break error,
             Err(_) => {}
         }
         sleep(WRITE_EVERY).await;
     };
     let acknowledged = match last {
-        Some(last) => format!("writes for {} under its lease, which the failover loses", span(last)),
+        Some(last) => format!("writes for {}, until its lease expires", span(last)),
         None => "no write".to_owned(),
     };
     let code = error.code();
     stage.note(format!(
         "{target}: {node} acknowledges {acknowledged}; then the client gets {code}"
     ));
-    Ok(())
+    Ok(keys)
 }
 
 async fn staleness(stage: &Stage<'_>, target: &Target, node: NodeId) -> Result<Duration, Failure> {

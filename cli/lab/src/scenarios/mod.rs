@@ -129,20 +129,52 @@ impl Serialize for Chapter {
 mod tests {
     use super::*;
     use crate::{Lab, LabOptions};
+    use fulcrum_types::Role;
+    use std::time::Duration;
+    use tokio::time::Instant;
 
-    #[tokio::test]
-    async fn a_scenario_fails_if_its_fault_ends_early_and_still_heals_the_cluster() {
+    /// Plays a scenario that must fail with `reason`, and checks that the cluster is healthy afterwards. An overloaded
+    /// machine can fail an earlier step, so the function repeats the run.
+    async fn fails_with(scenario: &Scenario, reason: &str, interfere: fn(&Lab)) {
         let options = LabOptions {
             nodes: 3,
             groups: 1,
             ..LabOptions::default()
         };
         let lab = Lab::start(options).await.unwrap();
-        let report = split_vote::SCENARIO.play(&lab, |_| lab.delay_votes(false)).await;
-        assert_eq!(report.outcome.unwrap().verdict, Verdict::NotShown);
+        let until = Instant::now() + Duration::from_secs(120);
+        loop {
+            let outcome = scenario.play(&lab, |_| interfere(&lab)).await.outcome.unwrap();
+            assert_eq!(outcome.verdict, Verdict::NotShown, "{outcome:?}");
+            if outcome.text.contains(reason) {
+                break;
+            }
+            assert!(Instant::now() < until, "{outcome:?}");
+        }
         let status = lab.settle().await.unwrap();
         assert!(status.nodes.iter().all(|node| node.unreachable.is_none()));
         lab.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_scenario_fails_if_its_fault_ends_early_and_still_heals_the_cluster() {
+        let reason = "elected a primary despite the delays";
+        fails_with(&split_vote::SCENARIO, reason, |lab| lab.delay_votes(false)).await;
+    }
+
+    #[tokio::test]
+    async fn a_dead_backup_does_not_show_that_its_group_has_no_primary() {
+        async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+            let (_, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+            stage.lab.kill(ledger.backups[0]).await;
+            ledger.stays_without_primary(Duration::from_secs(1)).await?;
+            Ok(String::new())
+        }
+        let scenario = Scenario {
+            script: |stage| Box::pin(script(stage)),
+            ..split_vote::SCENARIO
+        };
+        fails_with(&scenario, "is down", |_| {}).await;
     }
 
     #[test]

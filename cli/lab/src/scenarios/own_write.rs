@@ -14,8 +14,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Read your own write",
     chapter: Chapter::TimeAndOrder,
     concept: "Sessions",
-    text: "An eventual read may miss the write that the same client just made. A session token is a logical clock: it \
-           names the log index that a replica needs before it answers.",
+    text: "An eventual read may miss the write that the same client just made. A session read sends a token with the \
+           log index of that write. A replica answers only after it has applied that index.",
     steps: &[
         "Delay the link to a backup of feed (async) by 300 ms",
         "Write a key, and read it from that backup at the level eventual",

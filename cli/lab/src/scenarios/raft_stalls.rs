@@ -16,8 +16,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Raft stalls, Paxos continues",
     chapter: Chapter::SystemModels,
     concept: "Partial connectivity",
-    text: "Links can fail one by one, so a network need not split into two clean sides. Here only one node reaches all \
-           others, and it lacks the last write. raft never elects a replica that is behind, while paxos elects it and \
+    text: "Single links can fail, so a network does not always split into two sides. Here only one node reaches all \
+           others, and it lacks the last write. raft never elects a replica that is behind, but paxos elects it and \
            lets it fetch the write.",
     steps: &[
         "Create a raft and a paxos group with 5 replicas each",

@@ -14,14 +14,16 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A slow replica",
     chapter: Chapter::Replication,
     concept: "Quorum",
-    text: "A sync write waits for the slowest in-sync replica. A raft write waits for the fastest majority, and an \
-           async write for one disk. The quorum therefore decides whether one slow replica slows every client.",
+    text: "The quorum is the set of replicas that must store a write before it is acknowledged. sync needs every \
+           in-sync replica, raft the fastest majority, and async only the primary. One slow backup therefore slows \
+           only sync.",
     steps: &[
         "Measure writes to orders (sync), ledger (raft) and feed (async)",
         "Delay all links to one backup by 40 ms, and measure again",
         "Heal the network",
     ],
-    expected: "Every sync write waits at least 40 ms. Writes to raft and async do not wait for the slow backup.",
+    expected: "Every sync write waits at least 40 ms. Most raft writes and all async writes do not wait for the slow \
+               backup.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };
@@ -46,7 +48,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     // Other load on the machine can add any time to a write. The receipts show exactly which replicas it waited for.
     let [sync, raft, feed] = during.each_ref().map(|writes| writes.waited_for(node));
     let waits =
-        format!("Of {WRITES} writes each, {sync} waited for {node} in sync, {raft} in raft and {feed} in async.");
+        format!("Of {WRITES} writes per mode, {sync} sync, {raft} raft and {feed} async writes waited for {node}.");
     if sync < WRITES || during[0].fastest() < DELAY || raft > WRITES / 2 || feed > 0 {
         return Err(Failure::not_shown(waits));
     }
@@ -56,7 +58,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     let change = |at: usize| format!("{} to {}", span(before[at].median().0), span(during[at].median().0));
     let [sync, raft, feed] = [0, 1, 2].map(change);
     Ok(format!(
-        "{waits} The median went from {sync} in sync, from {raft} in raft, and from {feed} in async."
+        "{waits} The median latency went from {sync} for sync, from {raft} for raft, and from {feed} for async."
     ))
 }
 

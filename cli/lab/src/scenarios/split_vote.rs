@@ -12,9 +12,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A split vote",
     chapter: Chapter::Flp,
     concept: "FLP",
-    text: "No consensus protocol can promise progress if messages may take arbitrarily long. Here two replicas \
-           campaign again and again, and each request for a vote arrives after its election is over. Each candidate \
-           has only its own vote, so the group stays safe but makes no progress.",
+    text: "The FLP theorem says that no consensus protocol can guarantee progress if messages may take arbitrarily \
+           long. Here each request for a vote arrives after its election is over. No candidate gets a majority, so \
+           the group loses no data but accepts no writes.",
     steps: &[
         "Select the primary of a group of ledger (raft)",
         "Delay every request for a vote, and kill the primary",
@@ -48,7 +48,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     stage.recover().await?;
     Ok(format!(
-        "{failed} epochs passed without a primary in {}, although a majority was alive and connected. The group \
+        "{failed} elections failed in {}, although a majority was alive and connected. The group \
          accepted writes {} after the delays stopped.",
         span(stalled),
         span(took.saturating_sub(stalled))

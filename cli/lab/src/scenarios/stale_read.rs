@@ -13,15 +13,17 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "A stale read and its receipt",
     chapter: Chapter::TimeAndOrder,
     concept: "Time",
-    text: "A backup answers a bounded read without asking any other node. It proves its staleness with two readings of \
-           its own monotonic clock. A wrong time of day therefore changes nothing.",
+    text: "A bounded read accepts a value up to a given age, so a backup can answer it alone. The receipt, which \
+           comes with every response, states how old the value can be. The backup measures this age with its own \
+           monotonic clock, so a wrong time of day changes nothing.",
     steps: &[
         "Delay the link to a backup of feed (async) by 150 ms",
         "Write a key, and read it from that backup at the level bounded:500ms",
         "Set the wall clock of the backup 1 h ahead, and repeat both",
         "Correct the clock, and heal the network",
     ],
-    expected: "Both reads return an old value. Both receipts prove at most 500 ms, and cover the measured staleness.",
+    expected: "Both reads return an old value. Both receipts state an age of at most 500 ms, and the measured age is \
+               within it.",
     nodes: 3,
     script: |stage| Box::pin(script(stage)),
 };

@@ -6,15 +6,17 @@ use super::words::{self, list};
 use crate::Lab;
 use fulcrum_client::{ClusterStatus, Error, GetResult, GroupStatus, Session};
 use fulcrum_common::ClusterMap;
-use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, Role};
+use fulcrum_types::{Epoch, GroupId, Level, NodeId, Receipt, RequestError, Role};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 /// Deadline of one request. It exceeds the 2 s after which a primary without a quorum answers with an error.
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum duration of a failover, from the moment at which the faults allow it. It usually takes 1.3 s.
+const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Makes keys unique, so that a run never sees the values of an earlier run.
 static NEXT_KEY: AtomicU64 = AtomicU64::new(1);
@@ -161,9 +163,17 @@ impl Target {
         }
     }
 
-    /// Waits until a former backup acknowledges a write. Returns its receipt and the time since `since`.
+    /// Waits until a former backup acknowledges a write. Returns its receipt and the time since `since`. Fails if the
+    /// wait takes more than 10 s.
     pub(super) async fn failover(&self, since: Instant) -> Result<(Receipt, Duration), Failure> {
+        let began = Instant::now();
         let receipt = self.write_at_any(&self.backups, &self.new_key(), "1").await?;
+        if began.elapsed() > FAILOVER_WITHIN {
+            let (took, limit) = (words::span(began.elapsed()), FAILOVER_WITHIN.as_secs());
+            return Err(Failure::not_shown(format!(
+                "the failover of {self} took {took}, and the limit is {limit} s"
+            )));
+        }
         Ok((receipt, since.elapsed()))
     }
 
@@ -192,15 +202,24 @@ impl Target {
         stage.note(format!("{self}: {node} acknowledges a write after {took} ({receipt})"));
     }
 
-    /// Tries to write at the former backups for `time`. Fails if one of them has become primary.
+    /// Tries to write at the former backups for `time`. Each of them must answer that it is not the primary.
     pub(super) async fn stays_without_primary(&self, time: Duration) -> Result<(), Failure> {
-        match timeout(time, self.failover(Instant::now())).await {
-            Ok(Ok((receipt, _))) => Err(Failure::not_shown(format!(
-                "{self} elected {}, although it was expected to wait",
-                receipt.replica
-            ))),
-            Ok(Err(_)) | Err(_) => Ok(()),
+        let (until, key) = (Instant::now() + time, self.new_key());
+        let wait = Wait::new(format!("answers from the backups of {self}"));
+        while Instant::now() < until {
+            for node in &self.backups {
+                let instead = match self.write_at(*node, &key, "1").await {
+                    Err(Error::Request(RequestError::NotPrimary { .. } | RequestError::NoMajority { .. })) => continue,
+                    Err(error) => format!("failed with {}", words::refused(&error)),
+                    Ok(_) => "succeeded".to_owned(),
+                };
+                return Err(Failure::not_shown(format!(
+                    "{self} was expected to have no primary, but a write at {node} {instead}"
+                )));
+            }
+            wait.pause().await?;
         }
+        Ok(())
     }
 
     /// Increments [`Target::key`] from `after`, and reads it at a delayed `backup` `pause` later. Repeats both until

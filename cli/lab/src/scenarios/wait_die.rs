@@ -15,9 +15,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "Wait or die",
     chapter: Chapter::TimeAndOrder,
     concept: "Locks",
-    text: "Two transfers lock the same accounts in opposite order, which would be a deadlock. Timestamps give all \
-           transactions a total order: an older one waits for a lock, and a younger one is aborted and retried. Waits \
-           therefore never form a cycle.",
+    text: "Two transfers lock the same accounts in opposite order, which could cause a deadlock. The wait-die rule \
+           compares their start times: the older one waits for a lock, and the younger one is aborted and retried. \
+           Waits therefore never form a cycle.",
     steps: &[
         "Open the accounts A and B in different groups, and delay all links by 100 ms",
         "Commit two transfers at once: the older one locks B first, the younger one A",
@@ -152,8 +152,8 @@ fn describe(result: &TransactionResult<()>) -> String {
             result
                 .retries
                 .iter()
-                .map(|(cause, count)| format!("{count} abort by {cause}")),
+                .map(|(cause, count)| format!("{count} abort, cause: {cause}")),
         ),
     };
-    format!("commits in attempt {attempt} ({aborts}, {took} in commits)")
+    format!("commits in attempt {attempt} ({aborts}; committing took {took})")
 }

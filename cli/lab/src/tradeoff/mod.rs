@@ -48,8 +48,14 @@ impl Condition {
         match self {
             Self::NoFault => ("no fault", "all nodes and links work"),
             Self::SlowReplica => ("slow replica", "messages to one backup take 40 ms"),
-            Self::DeadPrimary => ("dead primary", "the primary is killed"),
-            Self::Partition => ("partition", "only clients can reach the primary"),
+            Self::DeadPrimary => (
+                "dead primary",
+                "the primary is killed; async loses its unsent writes, often none",
+            ),
+            Self::Partition => (
+                "partition",
+                "only clients reach the primary; async loses up to 1 s of writes",
+            ),
         }
     }
 
@@ -171,7 +177,7 @@ mod tests {
     use fulcrum_types::Mode;
 
     /// On an overloaded machine, the old primary may acknowledge nothing before its lease ends. The test therefore
-    /// repeats the measurement until it finds a loss.
+    /// repeats the measurement until it finds a loss, and a surviving write in every mode.
     #[tokio::test]
     async fn a_partition_loses_writes_of_async_and_of_no_other_mode() {
         let lab = start_lab().await.unwrap();
@@ -180,8 +186,9 @@ mod tests {
             let measured = measure(&lab, &[Condition::Partition], Duration::from_secs(3), |_| {}).await;
             if let Ok(matrix) = &measured {
                 assert!(!matrix.breaks_a_guarantee(), "{matrix:?}");
-                let mut modes = matrix.conditions[0].modes.iter();
-                if modes.any(|figures| figures.mode == Mode::Async && figures.lost > 0) {
+                let modes = &matrix.conditions[0].modes;
+                let loses = |figures: &ModeFigures| figures.mode == Mode::Async && figures.lost > 0;
+                if modes.iter().all(|figures| figures.acknowledged > figures.lost) && modes.iter().any(loses) {
                     break;
                 }
             }
