@@ -76,13 +76,18 @@ function facts(state, samples) {
   const p99 = view.keyspace ? state.costs.find((row) => row.level === "write")?.p99_ms : state.sample.write_p99_ms;
   const lost = sum(state.keyspaces, (keyspace) => keyspace.lost);
   const unknown = state.keyspaces.some((keyspace) => keyspace.lost_unknown);
+  const known = view.moment === null ? " known so far" : " known at that time";
   return [
     fact("rate", number(rate(state, samples)), "requests per second"),
-    paused.length
-      ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true)
-      : fact("latency", p99 == null ? "–" : duration(p99), "or less for 99 % of writes"),
-    fact("lost", `${number(lost)}${unknown ? " known so far" : ""}`, "writes lost in all failovers", lost > 0),
+    paused.length ? fact("pause", `${(pause / 1000).toFixed(1)} s`, "longest write pause", true) : latency(p99),
+    fact("lost", `${number(lost)}${unknown ? known : ""}`, "writes lost in all failovers", lost > 0),
   ];
+}
+
+function latency(p99) {
+  return p99 == null
+    ? fact("latency", "–", "write latency")
+    : fact("latency", duration(p99), "or less for 99 % of writes");
 }
 
 /** Acknowledged requests per second, over the 2 s before the state. */

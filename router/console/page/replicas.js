@@ -16,9 +16,10 @@ const VISIBLE_LAG = 10;
 const LEGEND = [
   ["primary", "P", "primary; elections raise its epoch"],
   ["backup", "", "backup, in sync"],
-  ["learner", "", "catching up, −N entries"],
+  ["learner", "", "catching up"],
   ["backup waiting", "…", "waits for a primary"],
-  ["gone", "×", "down, silent or stalled"],
+  ["gone", "×", "down or silent"],
+  ["gone failed", "×", "failed primary"],
   ["absent", "·", "no replica"],
 ];
 
@@ -174,7 +175,7 @@ function cell(group, node, chosen) {
 /** The style of a cell, its text and epoch, the text for narrow cells, and the explanation. */
 function appearance(group, { node, role, epoch, reachable, silent, lag_entries }) {
   const leads = group.primary === node;
-  const behind = { text: `−${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
+  const behind = { text: `lag ${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
   if (!reachable) return { look: leads ? "gone failed" : "gone", text: "down", brief: "×", meaning: "no answer" };
   if (leads && group.ready) {
     return {
