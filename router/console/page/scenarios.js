@@ -11,6 +11,10 @@ const VERDICTS = {
   guarantee_broken: "A guarantee was broken",
 };
 
+const COUNTS =
+  "The page counts losses from certificates. That count can be higher, because it includes writes whose " +
+  "acknowledgement may not have reached the client.";
+
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 
 const showsNotes = () => Boolean(view.expanded.notes);
@@ -64,6 +68,7 @@ export function scenario(history, busy) {
           { "data-verdict": outcome.verdict },
           el("b", null, `${VERDICTS[outcome.verdict]}: `),
           withCode(outcome.text),
+          lostDuring(run, history.live.certificates) && el("small", null, COUNTS),
         ),
     ),
     el(
@@ -77,6 +82,13 @@ export function scenario(history, busy) {
         { onclick: toggleNotes, "aria-expanded": String(showsNotes()) },
         `${showsNotes() ? "Hide" : "Show"} measurements`,
       ),
+  );
+}
+
+/** Whether a failover of a finished run lost writes. */
+function lostDuring({ began_ms, took_ms }, certificates) {
+  return certificates.some(
+    ({ acknowledged_lost, at_ms }) => acknowledged_lost > 0 && at_ms >= began_ms && at_ms <= began_ms + took_ms,
   );
 }
 
