@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
-use fulcrum_types::{Condition, Version, Versioned, WriteOp};
+use fulcrum_types::{Condition, LogPosition, Version, Versioned, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
     let Some(common) = certificate.common.filter(|_| certificate.extent_known) else {
         return Vec::new();
     };
+    // A base that is too low is safe: more keys then count as written since the failover.
+    let version = |at: LogPosition| Version(at.index.0.saturating_add(certificate.version_base));
     let mut entries: Vec<&LostEntry> = certificate.entries.iter().collect();
     entries.sort_by_key(|entry| (entry.position.index, entry.position.epoch));
     let since_ms = entries.first().map_or(0, |entry| entry.time_ms);
@@ -67,7 +69,7 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
             }
             own.extend(request);
             keys.entry(&op.key).or_default().push(LostWrite {
-                version: Version(entry.position.index.0),
+                version: version(entry.position),
                 time_ms: entry.time_ms,
                 idempotency: *idempotency,
                 op: op.clone(),
@@ -79,7 +81,7 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
     }
     let lost = |(key, writes): (&Bytes, Vec<LostWrite>)| LostKey {
         key: key.clone(),
-        common: Version(common.index.0),
+        common: version(common),
         since_ms,
         writes,
     };
@@ -166,7 +168,7 @@ fn holds(condition: &Condition, current: Option<&Versioned>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{ClientId, Epoch, GroupId, Index, LogPosition, Mutation, NodeId, Sequence};
+    use fulcrum_types::{ClientId, Epoch, GroupId, Index, Mutation, NodeId, Sequence};
 
     const MINUTE: Duration = Duration::from_secs(60);
     const COMMON: u64 = 10;
@@ -226,6 +228,7 @@ mod tests {
             acknowledged_lost: entries.len() as u64,
             never_acknowledged: 0,
             common: Some(position(COMMON)),
+            version_base: 0,
             entries: (0..).zip(entries).map(entry).collect(),
             seen_on: Some(NodeId(1)),
         }
@@ -283,6 +286,18 @@ mod tests {
             (None, next(7, "3")),
         ];
         assert_eq!(action(chain, Some(&old), 5000), becomes("2"));
+    }
+
+    #[test]
+    fn versions_include_the_base_of_a_group_that_adopted_slots() {
+        let next = |version, value| op(Condition::VersionIs(Version(version)), set(value, None));
+        let lost = Certificate {
+            version_base: 500,
+            ..certificate(vec![(None, vec![put("1")]), (None, vec![next(501 + COMMON, "2")])])
+        };
+        let action = |version| lost_keys(&lost, false)[0].action(Some(&value("v", version)), 5000, MINUTE);
+        assert_eq!(action(500 + COMMON), becomes("2"));
+        assert_eq!(action(501 + COMMON), ReplayAction::WrittenSince);
     }
 
     #[test]

@@ -4,12 +4,14 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::placement::{self, PlacementStatus};
 use crate::rpc::Unary;
+use crate::scaling::{self, ScaleInfo};
 use fulcrum_common::failover_budget::FailoverPauses;
 use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec};
 use fulcrum_common::wire::{Malformed, types, v1};
 use fulcrum_types::{
     ConfigVersion, DataSize, Epoch, GroupId, IdempotencyKey, InDoubt, Index, KeyspaceId, ListInDoubt, LogPosition,
-    MapVersion, Mode, NodeId, OutcomeResponse, ResolveRequest, Role, TransactionId, TransactionOutcome, WriteOp,
+    MapVersion, Mode, NodeId, OutcomeResponse, ResolveRequest, Role, Traffic, TransactionId, TransactionOutcome,
+    WriteOp,
 };
 use std::time::Duration;
 
@@ -37,12 +39,16 @@ pub struct KeyspaceInfo {
     pub name: String,
     /// All options of the keyspace.
     pub options: KeyspaceOptions,
-    /// Shard groups of the keyspace.
+    /// Shard groups of the keyspace, including the new groups of a scale in progress.
     pub groups: Vec<GroupId>,
     /// The keyspace was dropped, but its data is not removed yet. Clients cannot use it.
     pub dropping: bool,
     /// The options that the keyspace is changing to. `None` if no change is in progress.
     pub becoming: Option<KeyspaceOptions>,
+    /// The scale in progress.
+    pub scaling: Option<ScaleInfo>,
+    /// Groups that a scale has left without slots. The cluster removes them after `idempotency_retention`.
+    pub retired: Vec<GroupId>,
 }
 
 /// The state of the cluster, as its nodes report it.
@@ -136,6 +142,8 @@ pub struct GroupStatus {
     pub needs_forced_start: bool,
     /// The unresponsive voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
+    /// Whether a scale has left the group without slots. The cluster will remove it.
+    pub retired: bool,
 }
 
 impl GroupStatus {
@@ -150,6 +158,12 @@ impl GroupStatus {
             .filter(|replica| replica.reachable)
             .max_by_key(order);
         newest.map_or(DataSize::default(), |replica| replica.data)
+    }
+
+    /// The requests that the reachable replicas have served recently.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        Traffic::sum(self.replicas.iter().map(|replica| &replica.traffic))
     }
 }
 
@@ -178,6 +192,8 @@ pub struct ReplicaStatus {
     pub reachable: bool,
     /// Amount of data that the replica holds, as of its applied index.
     pub data: DataSize,
+    /// The requests that the replica has served recently.
+    pub traffic: Traffic,
 }
 
 /// Loss certificates of past failovers.
@@ -211,6 +227,9 @@ pub struct Certificate {
     pub never_acknowledged: u64,
     /// Last log position that the lost and the surviving history have in common. `None` unless `extent_known` is true.
     pub common: Option<LogPosition>,
+    /// Add this number to the index of `common` or of a lost entry to get its version. 0 unless the group had adopted
+    /// slots. It can be too low if neither the old nor the new primary still has a replica of the group.
+    pub version_base: u64,
     /// The lost entries, if requested.
     pub entries: Vec<LostEntry>,
     /// The node whose log held the lost entries. `None` until that log has been compared with the surviving log.
@@ -432,10 +451,12 @@ pub(crate) fn keyspace(wire: v1::Keyspace) -> Result<KeyspaceInfo, Error> {
         groups: wire.groups.into_iter().map(GroupId).collect(),
         dropping: wire.dropping,
         becoming: wire.becoming.map(TryInto::try_into).transpose()?,
+        scaling: wire.scaling.map(scaling::scale),
+        retired: wire.retired.into_iter().map(GroupId).collect(),
     })
 }
 
-fn known_node(id: u64) -> Option<NodeId> {
+pub(crate) fn known_node(id: u64) -> Option<NodeId> {
     (id != 0).then_some(NodeId(id))
 }
 
@@ -481,6 +502,7 @@ fn group(wire: v1::status_response::Group) -> Result<GroupStatus, Error> {
             keys: replica.keys,
             bytes: replica.data_bytes,
         },
+        traffic: replica.traffic.as_ref().map(Traffic::from).unwrap_or_default(),
     });
     Ok(GroupStatus {
         id: GroupId(wire.id),
@@ -495,6 +517,7 @@ fn group(wire: v1::status_response::Group) -> Result<GroupStatus, Error> {
         ready: wire.ready,
         needs_forced_start: wire.needs_forced_start,
         missing_voters: wire.missing_voters.into_iter().map(NodeId).collect(),
+        retired: wire.retired,
     })
 }
 
@@ -511,6 +534,7 @@ fn certificate(wire: v1::failover_report_response::Certificate) -> Result<Certif
         entries: wire.entries.into_iter().map(lost_entry).collect::<Result<_, _>>()?,
         seen_on: known_node(wire.seen_on),
         common: wire.common.map(Into::into),
+        version_base: wire.version_base,
     })
 }
 

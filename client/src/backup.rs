@@ -27,7 +27,7 @@ pub struct Cut {
     pub map_version: MapVersion,
     /// The requested keyspaces.
     pub keyspaces: Vec<KeyspaceInfo>,
-    /// The groups of these keyspaces.
+    /// The groups of these keyspaces that owned slots at the cut.
     pub groups: Vec<CutGroup>,
 }
 
@@ -58,7 +58,8 @@ impl Client {
     }
 
     /// Same as [`Client::cut`], but the caller supplies the id, which must be random. A caller that gives up or loses
-    /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once.
+    /// the response can release the cut with this id ([`Client::end_cut`]). An id can be used only once. If
+    /// slots move during the cut, the router cuts again with another id. If that response is lost, the cut expires.
     ///
     /// # Errors
     /// See [`Client::cut`].
@@ -92,7 +93,11 @@ impl Client {
 impl Cut {
     fn new(client: Client, wire: v1::Cut) -> Result<Self, Error> {
         let keyspaces: Vec<KeyspaceInfo> = wire.keyspaces.iter().cloned().map(keyspace).collect::<Result<_, _>>()?;
-        let asked = |group: &&v1::cut::Group| keyspaces.iter().any(|keyspace| keyspace.id.0 == group.keyspace);
+        let asked = |group: &&v1::cut::Group| {
+            keyspaces
+                .iter()
+                .any(|keyspace| keyspace.groups.contains(&GroupId(group.id)))
+        };
         let group = |group: &v1::cut::Group| {
             Ok(CutGroup {
                 keyspace: KeyspaceId(group.keyspace),

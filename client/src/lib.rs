@@ -75,6 +75,7 @@ mod config;
 mod current_span;
 mod error;
 mod placement;
+mod scaling;
 mod token;
 mod tokens;
 
@@ -92,6 +93,7 @@ pub use error::{Error, UnfinishedWrite};
 pub use keyspace::{BatchGet, BatchWrite, Get, IntoBytes, Keyspace, Write};
 pub use pipeline::{PendingResponse, Pipeline};
 pub use placement::{DrainingNode, PlacementChange, PlacementSettings, PlacementStatus};
+pub use scaling::{MoveInfo, ScaleInfo, ScaleReport, SlotPauses};
 pub use scan::{Page, Range, Row, Scan};
 pub use session::{NotASession, Session};
 pub use token::Token;
@@ -106,9 +108,9 @@ pub use fulcrum_common::auth::{Grant, Scope};
 pub use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_types::{
     AbortCause, Change, ChangeKind, CommittedPart, Condition, ErrorAction, Fsync, GroupId, IdempotencyKey, InDoubt,
-    Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, Receipt, RequestError, Right, Role,
-    SessionToken, StalenessBasis, TraceContext, TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned,
-    WatchPosition, WatchToken, WriteOp, WriteOutcome,
+    Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, Rate, Receipt, RequestError, Right,
+    Role, SessionToken, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
+    Version, Versioned, WatchPosition, WatchToken, WriteOp, WriteOutcome,
 };
 
 /// Compiles the examples in `docs/transactions.md` as doctests.

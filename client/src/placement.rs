@@ -43,10 +43,12 @@ pub struct PlacementSettings {
     pub rebuild_after: Duration,
     /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one at a time.
     pub rebuilds: u32,
-    /// Minimum time between two transfers of a primary for load balancing. Zero disables such transfers.
+    /// Minimum time between two transfers of a primary for load balancing. Zero disables all balancing.
     pub rebalance_interval: Duration,
-    /// For this long after a failover, no primary is transferred for load balancing.
+    /// For this long after a failover, balancing pauses.
     pub failover_cooldown: Duration,
+    /// How long a healthy cluster must be unbalanced before it relocates replicas. Zero disables relocations.
+    pub rebalance_after: Duration,
 }
 
 /// Changes to [`PlacementSettings`]. `None` keeps the current value.
@@ -60,6 +62,8 @@ pub struct PlacementChange {
     pub rebalance_interval: Option<Duration>,
     /// See [`PlacementSettings::failover_cooldown`].
     pub failover_cooldown: Option<Duration>,
+    /// See [`PlacementSettings::rebalance_after`].
+    pub rebalance_after: Option<Duration>,
 }
 
 impl Admin {
@@ -104,6 +108,7 @@ impl Admin {
             rebuilds: change.rebuilds,
             rebalance_interval_ms: ms(change.rebalance_interval),
             failover_cooldown_ms: ms(change.failover_cooldown),
+            rebalance_after_ms: ms(change.rebalance_after),
         };
         let answer = self.call(request).await?;
         Ok(PlacementSettings {
@@ -111,6 +116,7 @@ impl Admin {
             rebuilds: answer.rebuilds,
             rebalance_interval: Duration::from_millis(answer.rebalance_interval_ms),
             failover_cooldown: Duration::from_millis(answer.failover_cooldown_ms),
+            rebalance_after: Duration::from_millis(answer.rebalance_after_ms),
         })
     }
 }

@@ -179,6 +179,8 @@ unary!(admin.create_keyspace(CreateKeyspaceRequest) -> Keyspace, write: true);
 unary!(admin.list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse, write: false);
 unary!(admin.get_keyspace(GetKeyspaceRequest) -> Keyspace, write: false);
 unary!(admin.alter_keyspace(AlterKeyspaceRequest) -> Keyspace, write: true);
+unary!(admin.scale_keyspace(ScaleKeyspaceRequest) -> Keyspace, write: true);
+unary!(admin.list_moves(ListMovesRequest) -> ListMovesResponse, write: false);
 unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, write: true);
 unary!(admin.status(StatusRequest) -> StatusResponse, write: false);
 unary!(admin.failover_report(FailoverReportRequest) -> FailoverReportResponse, write: false);

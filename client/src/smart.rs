@@ -2,7 +2,7 @@
 //!
 //! A router streams the map, with the known primaries, whenever it changes. The client routes requests with the same
 //! decision table as the router (`fulcrum_common::routing`). If it does not know the group or cannot reach its nodes,
-//! it sends the request through a router.
+//! it sends the request through a router. If a key's slot moves, the request continues at the new owner.
 
 use crate::backoff::Backoff;
 use crate::config::Config;
@@ -26,6 +26,8 @@ use tonic::{Status, Streaming};
 /// Time limit for one attempt, so that a paused or partitioned node cannot use up the whole deadline. A retry after the
 /// timeout is safe: reads change nothing, and writes carry idempotency keys.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
+/// How long a request waits for a newer cluster map that a node already uses.
+const MAP_WAIT: Duration = Duration::from_millis(20);
 
 /// Routes requests to shard-nodes without a router.
 pub(crate) struct SmartRouting {
@@ -102,10 +104,14 @@ impl SmartRouting {
         Some(Route { group, kind })
     }
 
+    fn attempts(&self, route: &Route) -> Attempts {
+        Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Returns the node to which the request should be sent first.
     pub(crate) fn first_choice<Q: Unary>(&self, request: &Q) -> Option<NodeId> {
         let route = self.route(request)?;
-        let mut attempts = Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed));
+        let mut attempts = self.attempts(&route);
         match attempts.next(&self.table.view()) {
             Next::Send(node) => Some(node),
             Next::Pause(_) | Next::Fail(_) => None,
@@ -114,16 +120,26 @@ impl SmartRouting {
 
     pub(crate) async fn call<Q: Unary>(
         &self,
-        route: Route,
+        mut route: Route,
         request: &Q,
         until: Instant,
         span: &mut Span,
     ) -> Result<Q::Answer, DirectError> {
         let started = Instant::now();
-        let mut attempts = Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed));
+        let mut attempts = self.attempts(&route);
         let mut retries = Retries::new(Q::WRITE);
+        let mut is_map_stale = false;
         let mut next = attempts.next(&self.table.view());
         loop {
+            if retries.failed() > 0
+                && !matches!(next, Next::Fail(_))
+                && let Some(newer) = self.route(request).filter(|newer| newer.group != route.group)
+            {
+                span.event(|| format!("the slot moved to {}", newer.group).into());
+                route = newer;
+                attempts = self.attempts(&route).of_doubt(attempts.is_in_doubt());
+                next = attempts.next(&self.table.view());
+            }
             let now = Instant::now();
             next = match next {
                 Next::Send(_) if now >= until => return Err(ended(attempts.out_of_time())),
@@ -133,6 +149,7 @@ impl SmartRouting {
                         Ok(answer) => return Ok(answer),
                         Err(failure) => {
                             span.event(|| format!("{node} failed: {failure:?}").into());
+                            is_map_stale = self.names_newer_map(&failure);
                             let _ = retries.after(failure.clone());
                             attempts.after(&self.table.view(), node, failure, started.elapsed())
                         }
@@ -146,6 +163,10 @@ impl SmartRouting {
                 // Retry through a router. The keyspace's replication mode may just have changed, and the router reads
                 // at the new mode's default level.
                 Next::Fail(RequestError::IllegalLevel { .. }) => return Err(DirectError::AskRouter(retries)),
+                // The stream of maps is late or broken. Retry through a router, which has the node's newer map.
+                Next::Pause(_) if is_map_stale && now - started > MAP_WAIT => {
+                    return Err(DirectError::AskRouter(retries));
+                }
                 Next::Pause(pause) if now + pause >= until => return Err(ended(attempts.out_of_time())),
                 Next::Pause(pause) => {
                     let mut changes = self.table.changes();
@@ -154,6 +175,13 @@ impl SmartRouting {
                 }
                 Next::Fail(error) => return Err(ended(error)),
             };
+        }
+    }
+
+    fn names_newer_map(&self, failure: &AttemptError) -> bool {
+        match failure {
+            AttemptError::Rejected(RequestError::WrongGroup { map_version }) => !self.table.is_current(*map_version),
+            _ => false,
         }
     }
 

@@ -1,5 +1,6 @@
 //! Watches: stream every change of the selected keys exactly once, in log order within each group.
 //!
+//! - A watch follows keys that move to another group. The changes of each key stay in order.
 //! - If a stream breaks, the client opens a new one at the same position. The caller notices only a pause.
 //! - Every event advances the [token](WatchEvents::token). Another process, or this one after a restart, can resume
 //!   from the token without missing or repeating a change.
@@ -11,7 +12,6 @@ use crate::keyspace::{IntoBytes, Keyspace};
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use crate::scan::Row;
-use bytes::Bytes;
 use fulcrum_common::routing::AttemptError;
 use fulcrum_common::wire::trace::into_metadata;
 use fulcrum_common::wire::{Malformed, v1};
@@ -289,6 +289,7 @@ impl ActiveWatch {
 
     fn take(&mut self, response: v1::WatchResponse) -> Result<(), Error> {
         if let Some(start) = response.start {
+            // This is the first message, or slots have moved and groups may have joined or left the token.
             self.with_token(|token| *token = Some(start.into()));
             return Ok(());
         }
@@ -349,7 +350,7 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
         let change = Change::try_from(change)?;
         // If the message contains current values, its changes must not advance the watch position. Only the final
         // progress event advances it, after the whole page is delivered.
-        let behind = (!loads).then(|| behind(&change, position.loading.clone()));
+        let behind = (!loads).then(|| behind(&change, &position));
         events.push((WatchEvent::Change { group, change }, behind));
     }
     let progress = WatchProgress {
@@ -363,12 +364,12 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
     Ok(events)
 }
 
-fn behind(change: &Change, loading: Option<Bytes>) -> WatchPosition {
+fn behind(change: &Change, position: &WatchPosition) -> WatchPosition {
     WatchPosition {
         cursor: Cursor {
             position: change.position,
             part: Some(change.ordinal + 1),
         },
-        loading,
+        loading: position.loading.clone(),
     }
 }

@@ -1,8 +1,10 @@
 //! Keyspaces and their options. Validation rejects contradictory options and names both of them.
 
 mod alter;
+mod scale;
 
 pub use alter::Alteration;
+pub use scale::{PlannedMove, Scale, Scaling};
 
 use crate::key::{Partitioning, slot_of};
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
@@ -131,7 +133,7 @@ pub struct KeyspaceOptions {
     pub mode: Mode,
     /// Number of replicas per group.
     pub replication_factor: u32,
-    /// Number of shard groups.
+    /// Number of shard groups. A scale changes it when the scale ends.
     pub groups: u32,
     /// Consistency level of reads that specify none.
     pub default_level: Level,
@@ -388,6 +390,8 @@ pub struct Keyspace {
     pub dropping: bool,
     /// The progress and history of option changes made with `fulcrum keyspace alter`.
     pub alteration: Alteration,
+    /// The progress and history of `fulcrum keyspace scale`.
+    pub scaling: Scaling,
 }
 
 impl Keyspace {

@@ -4,11 +4,16 @@
 //! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
 //! [`crate::metadata::ClusterStore`] commits the changed copy to the metadata store.
 
+mod plan;
+mod scaling;
+
+pub use scaling::ScaleRequest;
+
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
 use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
 use crate::ring::propose_slots;
 use fulcrum_placement::{Load, place};
-use fulcrum_types::{GroupId, KeyspaceId, MapVersion, NodeId, Participant, SLOTS, Slot};
+use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, SLOTS, Slot, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -126,6 +131,20 @@ impl SlotTable {
     pub fn slots_of(&self, group: GroupId) -> impl Iterator<Item = Slot> {
         (0..SLOTS).map(Slot).filter(move |slot| self.group_of(*slot) == group)
     }
+
+    /// Returns the slots of a group as a set.
+    #[must_use]
+    pub fn set_of(&self, group: GroupId) -> SlotSet {
+        self.slots_of(group).collect()
+    }
+
+    /// Returns a table in which `group` owns `slots`.
+    #[must_use]
+    pub fn assigned(&self, slots: SlotSet, group: GroupId) -> Self {
+        let mut groups = self.0.to_vec();
+        slots.iter().for_each(|slot| groups[usize::from(slot.0)] = group);
+        Self(groups.into())
+    }
 }
 
 impl fmt::Debug for SlotTable {
@@ -197,6 +216,40 @@ pub enum MapError {
         /// The number of registered nodes that are not drained.
         nodes: usize,
     },
+    /// Too few nodes are running for the new groups of a scale.
+    #[error(
+        "each new group needs {replication_factor} nodes, but only {nodes} are running and not drained; nothing was \
+         changed; start more nodes (see `fulcrum status`)"
+    )]
+    TooFewLiveNodes {
+        /// The number of replicas per group.
+        replication_factor: u32,
+        /// The number of nodes that have a lease and are not drained.
+        nodes: usize,
+    },
+    /// A scale is in progress.
+    #[error(
+        "keyspace '{keyspace}' is being scaled to {groups} groups; nothing was changed; wait until the scale ends \
+         (see `fulcrum move list`), or run `fulcrum keyspace scale {keyspace} --cancel`"
+    )]
+    Scaling {
+        /// The name of the keyspace.
+        keyspace: String,
+        /// The number of groups after the scale.
+        groups: u32,
+    },
+    /// The last move of a cancelled scale has not finished yet.
+    #[error(
+        "the scale of keyspace '{0}' is being cancelled; nothing was changed; wait until its last move ends (see \
+         `fulcrum move list`)"
+    )]
+    CancellingScale(String),
+    /// An option change is in progress.
+    #[error(
+        "the options of keyspace '{0}' are being changed; nothing was changed by this request; wait until \
+         `fulcrum keyspace list` no longer shows the change"
+    )]
+    Altering(String),
 }
 
 /// Nodes that should get no replicas of new groups.
@@ -424,24 +477,10 @@ impl ClusterMap {
         }
         self.check_room(options.groups as usize)?;
         let keyspace = self.next_keyspace;
-        let groups: Vec<GroupId> = (0..u64::from(options.groups))
-            .map(|i| GroupId(self.next_group.0 + i))
-            .collect();
-        let mut loads = self.loads(unfit);
-        let nodes = loads.len();
-        let too_few = || MapError::TooFewNodes {
-            replication_factor: options.replication_factor,
-            nodes,
-        };
-        let mut placed = Vec::with_capacity(groups.len());
-        for group in &groups {
-            let replicas = place(*group, options.replication_factor as usize, &mut loads).ok_or_else(too_few)?;
-            placed.push((*group, ShardGroup { keyspace, replicas }));
-        }
-        let slots = propose_slots(&groups).and_then(SlotTable::new).ok_or_else(too_few)?;
-        self.next_group = GroupId(self.next_group.0 + groups.len() as u64);
+        let groups = self.add_groups(keyspace, options.groups as usize, options.replication_factor, unfit)?;
+        let slots = propose_slots(&groups).and_then(SlotTable::new);
+        let slots = slots.ok_or_else(|| MapError::Placement("a keyspace needs at least one group".to_owned()))?;
         self.next_keyspace = keyspace.next();
-        self.groups.extend(placed);
         self.insert_keyspace(Keyspace {
             id: keyspace,
             name: name.to_owned(),
@@ -449,8 +488,58 @@ impl ClusterMap {
             slots,
             dropping: false,
             alteration: Default::default(),
+            scaling: Default::default(),
         });
         Ok(keyspace)
+    }
+
+    /// Adds `count` groups with unused ids and places their replicas. After an error, the map is unchanged.
+    fn add_groups(
+        &mut self,
+        keyspace: KeyspaceId,
+        count: usize,
+        replication_factor: u32,
+        unfit: &Unfit,
+    ) -> Result<Vec<GroupId>, MapError> {
+        let groups: Vec<GroupId> = (self.next_group.0..).take(count).map(GroupId).collect();
+        let mut loads = self.loads(unfit);
+        let nodes = loads.len();
+        let too_few = || MapError::TooFewNodes {
+            replication_factor,
+            nodes,
+        };
+        let mut placed = Vec::with_capacity(count);
+        for group in &groups {
+            let replicas = place(*group, replication_factor as usize, &mut loads).ok_or_else(too_few)?;
+            placed.push((*group, ShardGroup { keyspace, replicas }));
+        }
+        self.next_group = GroupId(self.next_group.0 + count as u64);
+        self.groups.extend(placed);
+        Ok(groups)
+    }
+
+    /// Returns the configuration with which a new group starts. It includes the keyspace's last mode change.
+    ///
+    /// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. The configuration lists the
+    /// preferred primary at that position.
+    #[must_use]
+    pub fn first_configuration(&self, group: GroupId) -> GroupConfiguration {
+        let mut replicas = self.replicas(group).to_vec();
+        let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
+        replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
+        GroupConfiguration {
+            replicas,
+            mode_change: self.keyspace_of(group).and_then(|found| found.alteration.mode_change),
+            ..GroupConfiguration::default()
+        }
+    }
+
+    /// Returns the nodes that are drained or not among the `live` ones.
+    pub(crate) fn unfit(&self, live: &BTreeSet<NodeId>, drained: &BTreeSet<NodeId>) -> Unfit {
+        Unfit {
+            dead: self.nodes.keys().copied().filter(|node| !live.contains(node)).collect(),
+            drained: drained.clone(),
+        }
     }
 
     /// Returns an error if the map has no room for another keyspace with this many groups.
@@ -558,7 +647,7 @@ impl ClusterMap {
                 )
             })
             .collect();
-        for group in self.groups.values() {
+        for (_, group) in self.groups.iter().filter(|(id, _)| !self.is_retired(**id)) {
             for (at, node) in group.replicas.iter().enumerate() {
                 if let Some(load) = loads.get_mut(node) {
                     load.replicas += 1;
@@ -571,124 +660,4 @@ impl ClusterMap {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use fulcrum_types::Mode;
-
-    fn map(nodes: u64) -> ClusterMap {
-        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-        for i in 1..=nodes {
-            assert!(map.set_node(
-                NodeId(i),
-                NodeInfo {
-                    address: format!("127.0.0.1:{}", 7000 + i),
-                    zone: None
-                }
-            ));
-        }
-        map
-    }
-
-    #[test]
-    fn every_key_of_a_new_keyspace_has_a_group() {
-        let mut map = map(5);
-        let id = map.add_keyspace("users", KeyspaceOptions::default()).unwrap();
-        let keyspace = map.keyspace_by_name("users").unwrap();
-        assert_eq!(keyspace.id, id);
-        assert_eq!(map.groups_of(id).count(), 8);
-        for i in 0..1000 {
-            let key = format!("user{i}");
-            let group = map.group_of(id, key.as_bytes()).unwrap();
-            assert_eq!(map.replicas(group).len(), 3);
-            assert_eq!(map.keyspace_of(group).unwrap().id, id);
-            assert!(map.replicas(group).iter().all(|n| map.address(*n).is_some()));
-        }
-        assert_eq!(map.groups_on(NodeId(1)).count() + map.groups_on(NodeId(2)).count(), 10);
-        assert_eq!(map.group_of(KeyspaceId(9), b"k"), None);
-        assert_eq!(map.replicas(GroupId(999)), &[]);
-    }
-
-    #[test]
-    fn ids_are_never_reused() {
-        let mut map = map(3);
-        let first = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
-        let (dropped, groups) = map.remove_keyspace("a").unwrap();
-        assert_eq!((dropped, groups.len()), (first, 8));
-        assert!(map.groups().is_empty() && map.keyspace_by_name("a").is_none());
-        let second = map.add_keyspace("a", KeyspaceOptions::of(Mode::Async, 2)).unwrap();
-        assert_ne!(first, second);
-        assert!(map.groups_of(second).all(|g| !groups.contains(&g)));
-    }
-
-    #[test]
-    fn a_dropped_keyspace_keeps_its_groups_until_they_are_removed() {
-        let mut map = map(3);
-        let first = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
-        assert_eq!(map.begin_drop("a").unwrap(), first);
-        assert_eq!(
-            map.begin_drop("a").unwrap(),
-            first,
-            "a repeated drop must return the same id"
-        );
-        assert!(map.keyspace_by_name("a").is_none() && map.groups_of(first).count() == 8);
-        let refused = map.add_keyspace("a", KeyspaceOptions::default());
-        assert_eq!(
-            refused,
-            Err(MapError::Dropping("a".into())),
-            "the name must not be reused during the drop"
-        );
-
-        let forced = map.finish_drop(first, false);
-        let second = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
-        assert_eq!(map.begin_drop("a").unwrap(), second);
-        let drained = map.finish_drop(second, true);
-        let all = |groups: &[GroupId], test: &dyn Fn(GroupId) -> bool| groups.iter().all(|group| test(*group));
-        assert!(all(&forced, &|group| map.is_removed(group) && !map.is_drained(group)));
-        assert!(all(&drained, &|group| map.is_removed(group) && map.is_drained(group)));
-        assert_eq!(map.drained.len(), 1, "the ids must be stored as one range");
-        let never_created = GroupId(17);
-        assert!(!map.is_removed(never_created) && !map.is_drained(never_created));
-    }
-
-    #[test]
-    fn errors_leave_the_map_unchanged() {
-        let mut map = map(2);
-        let before = map.clone();
-        let error = map.add_keyspace("a", KeyspaceOptions::default()).unwrap_err();
-        assert!(error.to_string().contains("replication_factor = 3"), "{error}");
-        assert!(matches!(
-            map.add_keyspace("A", KeyspaceOptions::of(Mode::Sync, 1)),
-            Err(MapError::Options(_))
-        ));
-        assert!(matches!(map.remove_keyspace("a"), Err(MapError::NoSuchKeyspace(_))));
-        assert_eq!(map, before);
-        map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
-        assert!(matches!(
-            map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)),
-            Err(MapError::Exists(_))
-        ));
-    }
-
-    #[test]
-    fn slot_tables_survive_a_round_trip_as_ranges() {
-        let table = SlotTable::new(propose_slots(&[GroupId(1), GroupId(2)]).unwrap()).unwrap();
-        assert_eq!(SlotTable::from_ranges(&table.ranges()), Some(table.clone()));
-        assert_eq!(
-            table.slots_of(GroupId(1)).count() + table.slots_of(GroupId(2)).count(),
-            1024
-        );
-        let one = SlotTable::new(vec![GroupId(7); 1024]).unwrap();
-        assert_eq!(one.ranges(), [(0, 1024, GroupId(7))]);
-        for bad in [
-            vec![],
-            vec![(0, 1023, GroupId(1))],
-            vec![(0, 1000, GroupId(1)), (999, 24, GroupId(2))],
-        ] {
-            assert_eq!(SlotTable::from_ranges(&bad), None, "{bad:?}");
-        }
-        assert_eq!(
-            SlotTable::from_ranges(&[(0, 1024, GroupId(1)), (1024, u16::MAX, GroupId(2))]),
-            None
-        );
-    }
-}
+mod tests;

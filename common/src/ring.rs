@@ -9,8 +9,6 @@
 
 use consistent_hash_ring::{Ring, RingBuilder};
 use fulcrum_types::{GroupId, SLOTS};
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 
 const VNODES: usize = 256;
@@ -115,39 +113,10 @@ fn least_loaded(load: &[usize]) -> usize {
     (0..load.len()).min_by_key(|at| load[*at]).unwrap_or(0)
 }
 
-/// Returns the slot table after adding the group `new`. The new group takes over its fair share of the slots, and no
-/// other slot moves. Each moved slot comes from the group that has the most slots at that moment. If no group exceeded
-/// its load bound before, none does afterwards.
-#[must_use]
-pub fn add_group(current: &[GroupId], new: GroupId) -> Vec<GroupId> {
-    let mut table = current.to_vec();
-    let mut held: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
-    for (slot, group) in current.iter().enumerate() {
-        held.entry(*group).or_default().push(slot);
-    }
-    if held.contains_key(&new) {
-        return table;
-    }
-    for slots in held.values_mut() {
-        // The new group takes slots from the end of this list. Sort by hash, so that the slot numbers do not determine
-        // which slots it takes.
-        slots.sort_by_key(|slot| StableBuildHasher.hash_one((*slot as u64, new.0)));
-    }
-    for _ in 0..current.len() / (held.len() + 1) {
-        let fullest = held
-            .iter_mut()
-            .max_by_key(|(group, slots)| (slots.len(), Reverse(**group)));
-        let Some(slot) = fullest.and_then(|(_, slots)| slots.pop()) else {
-            break;
-        };
-        table[slot] = new;
-    }
-    table
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     fn ids(n: u64) -> Vec<GroupId> {
         (1..=n).map(GroupId).collect()
@@ -225,25 +194,5 @@ mod tests {
                 n + 1
             );
         }
-    }
-
-    #[test]
-    fn adding_a_group_moves_only_its_share_of_slots() {
-        let mut table = propose_slots(&ids(2)).unwrap();
-        for n in 3..=40u64 {
-            let after = add_group(&table, GroupId(n));
-            let moved: Vec<GroupId> = table
-                .iter()
-                .zip(&after)
-                .filter(|(b, a)| b != a)
-                .map(|(_, a)| *a)
-                .collect();
-            assert!(moved.iter().all(|to| *to == GroupId(n)));
-            assert_eq!(moved.len(), usize::from(SLOTS) / n as usize);
-            let most = *loads(&after).values().max().unwrap();
-            assert!(most <= load_bound(n as usize), "{n} groups: {most}");
-            table = after;
-        }
-        assert_eq!(add_group(&table, GroupId(1)), table);
     }
 }

@@ -6,17 +6,16 @@ use fulcrum_common::key::validate_key;
 use fulcrum_common::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_two_phase::PlannedRead;
 use fulcrum_types::{
-    CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, NamedKey, Observations, Observed, Participant,
-    RequestError, TransactionRead, Version,
+    AbortCause, CommitOutcome, CommitRequest, CommittedPart, GroupId, InKeyspace, KeyCondition, KeyWrite, NamedKey,
+    Observations, Observed, Participant, RequestError, Slot, TransactionRead, Version,
 };
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-/// Finds the group of a key that takes part in a transaction.
+/// Finds the group and the slot of a key that takes part in a transaction.
 ///
 /// # Errors
 /// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
-pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<Participant, RequestError> {
+pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Slot), RequestError> {
     let Some(keyspace) = map.keyspace_by_name(&key.keyspace) else {
         return Err(RequestError::UnknownKeyspace {
             keyspace: key.keyspace.clone(),
@@ -29,7 +28,8 @@ pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<Participant, Req
         });
     }
     validate_key(&key.what)?;
-    Ok(Participant::new(keyspace.id, keyspace.group_of(&key.what)))
+    let slot = keyspace.slot_of(&key.what);
+    Ok((Participant::new(keyspace.id, keyspace.slots.group_of(slot)), slot))
 }
 
 /// A read, split by group.
@@ -45,7 +45,7 @@ impl SplitRead {
     ///
     /// # Errors
     /// A key cannot take part in a transaction, or the read exceeds a limit.
-    pub(crate) fn new(map: &ClusterMap, read: TransactionRead) -> Result<Self, RequestError> {
+    pub(crate) fn new(map: &ClusterMap, read: &TransactionRead) -> Result<Self, RequestError> {
         let count = read.keys.len();
         if !(1..=MAX_TRANSACTION_KEYS).contains(&count) {
             return Err(invalid(format!(
@@ -55,8 +55,8 @@ impl SplitRead {
         let mut parts: Vec<PlannedRead> = Vec::new();
         let mut known: BTreeMap<Participant, usize> = BTreeMap::new();
         let mut positions = Vec::with_capacity(count);
-        for key in read.keys {
-            let participant = place(map, &key)?;
+        for key in &read.keys {
+            let (participant, _) = place(map, key)?;
             let part = *known.entry(participant).or_insert_with(|| {
                 parts.push(PlannedRead {
                     participant,
@@ -66,7 +66,7 @@ impl SplitRead {
                 parts.len() - 1
             });
             positions.push((part, parts[part].keys.len()));
-            parts[part].keys.push(key.what);
+            parts[part].keys.push(key.what.clone());
         }
         if parts.len() > MAX_PARTICIPANTS {
             return Err(invalid(format!(
@@ -105,66 +105,57 @@ impl SplitRead {
     }
 }
 
-/// The keys of a commit request, kept to build its response.
+/// A commit request and the map with which it was planned, to build its response.
 #[derive(Debug)]
-pub(crate) struct Contents {
-    map: Arc<ClusterMap>,
-    conditions: Vec<NamedKey>,
-    writes: Vec<NamedKey>,
+pub(crate) struct Contents<'a> {
+    pub(crate) map: &'a ClusterMap,
+    pub(crate) request: &'a CommitRequest,
 }
 
-impl Contents {
-    pub(crate) fn of(map: Arc<ClusterMap>, request: &CommitRequest) -> Self {
-        let named = |keyspace: &String, key: &bytes::Bytes| InKeyspace {
-            keyspace: keyspace.clone(),
-            what: key.clone(),
-        };
-        let conditions = request.conditions.iter();
-        let writes = request.writes.iter();
-        Self {
-            map,
-            conditions: conditions.map(|one| named(&one.keyspace, &one.what.key)).collect(),
-            writes: writes.map(|one| named(&one.keyspace, &one.what.key)).collect(),
-        }
+impl Contents<'_> {
+    fn group_of(&self, keyspace: &str, key: &[u8]) -> Option<GroupId> {
+        Some(self.map.keyspace_by_name(keyspace)?.group_of(key))
     }
 
-    /// Returns the version of each write.
-    ///
-    /// # Errors
-    /// The commit record lacks the group of a write.
-    pub(crate) fn committed(&self, parts: &[CommittedPart], rounds: u32) -> Result<CommitOutcome, RequestError> {
-        let version = |key: &NamedKey| -> Option<Version> {
-            let at = place(&self.map, key).ok()?;
-            parts
-                .iter()
-                .find(|part| part.participant == at)
-                .map(|part| part.version)
+    /// Returns the version of each write, or an empty list if the versions are unknown. `is_same_split` states that
+    /// each key was written in the group to which the map assigns it now.
+    pub(crate) fn versions(&self, parts: &[CommittedPart], is_same_split: bool) -> Vec<Version> {
+        let version = |write: &InKeyspace<KeyWrite>| {
+            if let [only] = parts {
+                return Some(only.version);
+            }
+            let group = self
+                .group_of(&write.keyspace, &write.what.key)
+                .filter(|_| is_same_split)?;
+            let part = parts.iter().find(|part| part.participant.group == group)?;
+            Some(part.version)
         };
-        let versions: Option<Vec<_>> = self.writes.iter().map(version).collect();
-        let versions = versions.ok_or_else(|| RequestError::Unknown {
-            reason: "the commit record lacks the version of a write".into(),
-        })?;
-        Ok(CommitOutcome::Committed { versions, rounds })
+        let versions: Option<Vec<_>> = self.request.writes.iter().map(version).collect();
+        versions.unwrap_or_default()
     }
 
     /// Finds the failed condition by its position in the part of its group.
     ///
     /// # Errors
-    /// That part has no condition at this position.
+    /// That part has no condition at this position, because slots have moved since an earlier request was refused. The
+    /// client can run the transaction again.
     pub(crate) fn failed(
         &self,
         group: GroupId,
         condition: u32,
         current: Option<Version>,
     ) -> Result<CommitOutcome, RequestError> {
-        let of_group = |key: &&NamedKey| place(&self.map, key).is_ok_and(|at| at.group == group);
+        let of_group = |one: &&InKeyspace<KeyCondition>| self.group_of(&one.keyspace, &one.what.key) == Some(group);
         let position = usize::try_from(condition).unwrap_or(usize::MAX);
-        let key = self.conditions.iter().filter(of_group).nth(position).cloned();
-        let key = key.ok_or_else(|| RequestError::Unknown {
-            reason: format!(
-                "internal error: group {group} reported a failed condition that is not part of the request"
-            ),
+        let found = self.request.conditions.iter().filter(of_group).nth(position);
+        let found = found.ok_or(RequestError::Aborted {
+            id: self.request.id,
+            cause: AbortCause::NotPrepared { group },
         })?;
+        let key = InKeyspace {
+            keyspace: found.keyspace.clone(),
+            what: found.what.key.clone(),
+        };
         Ok(CommitOutcome::ConditionFailed { key, current })
     }
 }

@@ -1,19 +1,20 @@
-//! The coordinator's API: reads, commits, lookups and operator commands.
+//! The coordinator's API for reads and commits. A request that meets a moved slot is planned again with the newer map.
 
-use crate::contents::{Contents, SplitRead, place};
+use crate::contents::{Contents, SplitRead};
 use crate::effects::Effects;
 use crate::event::{ClientRequest, Event, Wanted};
 use crate::event_loop::EventLoop;
 use crate::metrics::Metrics;
 use crate::plan::plan;
+use crate::slot_history::SlotHistory;
 use fulcrum_common::budget::Budget;
 use fulcrum_common::limits::MAX_TRANSACTION_AGE;
 use fulcrum_common::routing::{GroupClient, RoutingTable};
 use fulcrum_common::{Clock, ClusterMap};
 use fulcrum_two_phase::{Options, Reply, RequestId, TwoPhase};
 use fulcrum_types::{
-    AbortCause, CommitRequest, Committed, GroupId, OutcomeRequest, OutcomeResponse, Participant, RequestError,
-    ResolveRequest, SessionToken, TraceContext, TransactionId, TransactionOutcome, TransactionRead, TransactionValues,
+    CommitOutcome, CommitRequest, Committed, GroupId, Participant, Receipt, RequestError, SessionToken, TraceContext,
+    TransactionId, TransactionRead, TransactionValues,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,11 +31,11 @@ const INBOX: usize = 1024;
 /// the core retries them after a pause.
 const CALLS_PER_TRANSACTION: usize = 8;
 
-/// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
-const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
-
 /// Maximum number of concurrent requests to list in-doubt transactions. Each request queries all groups.
 const LISTS: usize = 4;
+
+/// Longest wait for a newer cluster map before a request that met a moved slot is planned again.
+const MAP_WAIT: Duration = Duration::from_millis(10);
 
 /// Limits on a coordinator's load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +68,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     budget: Budget,
     lists: Semaphore,
+    slot_history: SlotHistory,
     last: AtomicU64,
     _task: AbortOnDropHandle<()>,
 }
@@ -112,6 +114,7 @@ impl Coordinator {
             clock,
             budget: Budget::new(bounds.bytes_max),
             lists: Semaphore::new(LISTS),
+            slot_history: SlotHistory::default(),
             last: AtomicU64::new(0),
             _task: AbortOnDropHandle::new(tokio::spawn(event_loop.run())),
         }))
@@ -143,12 +146,18 @@ impl Coordinator {
         trace: Option<TraceContext>,
     ) -> Result<TransactionValues, RequestError> {
         self.check_not_of_the_future(read.id)?;
-        let map = self.map_for(&read.session, until).await?;
+        let mut map = self.map_for(&read.session, until).await?;
         let (id, consistent) = (read.id, read.consistent);
         let bytes = read.keys.iter().map(|key| key.what.len()).sum();
-        let (parts, positions) = SplitRead::new(&map, read)?.into_parts();
-        let wanted = Wanted::Read { id, parts, consistent };
-        match self.ask(wanted, bytes, until, trace).await? {
+        let (reply, positions) = loop {
+            let (parts, positions) = SplitRead::new(&map, &read)?.into_parts();
+            let wanted = Wanted::Read { id, parts, consistent };
+            match self.ask(wanted, bytes, until, trace).await {
+                Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
+                reply => break (reply?, positions),
+            }
+        };
+        match reply {
             Reply::Values { parts, receipts } => Ok(TransactionValues {
                 observed: SplitRead::values(&positions, parts)?,
                 receipts,
@@ -187,19 +196,38 @@ impl Coordinator {
         trace: Option<TraceContext>,
     ) -> Result<Committed, RequestError> {
         self.check_not_of_the_future(request.id)?;
-        let map = self.map_for(&request.session, until).await?;
-        let contents = Contents::of(map.clone(), &request);
+        let mut map = self.map_for(&request.session, until).await?;
         let bytes = size(&request);
-        let plan = plan(&map, request)?;
-        match self.ask(Wanted::Commit(plan), bytes, until, trace).await? {
+        let reply = loop {
+            let wanted = Wanted::Commit(plan(&map, request.clone())?);
+            match self.ask(wanted, bytes, until, trace).await {
+                Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
+                reply => break reply?,
+            }
+        };
+        let contents = Contents {
+            map: &map,
+            request: &request,
+        };
+        match reply {
             Reply::Committed {
                 parts,
-                receipts,
+                mut receipts,
                 rounds,
-            } => Ok(Committed {
-                outcome: contents.committed(&parts, rounds)?,
-                receipts,
-            }),
+                as_planned,
+            } => {
+                let is_same_split = self.is_same_split(&request, as_planned, &receipts).await;
+                if !is_same_split {
+                    // Some writes may be in groups without a receipt. The map version keeps the session from reading
+                    // them at their old owners.
+                    receipts
+                        .iter_mut()
+                        .for_each(|one| one.map_version = one.map_version.max(map.version()));
+                }
+                let versions = contents.versions(&parts, is_same_split);
+                let outcome = CommitOutcome::Committed { versions, rounds };
+                Ok(Committed { outcome, receipts })
+            }
             Reply::ConditionFailed {
                 group,
                 condition,
@@ -213,139 +241,25 @@ impl Coordinator {
         }
     }
 
-    /// Looks up the outcome of a transaction. `verified` means that `first_written` was taken from the commit request
-    /// itself, so its group is certainly the home group.
-    ///
-    /// # Errors
-    /// The outcome could not be determined.
-    pub async fn outcome(
-        &self,
-        request: OutcomeRequest,
-        verified: bool,
-        until: Instant,
-    ) -> Result<OutcomeResponse, RequestError> {
-        let map = self.map();
-        let id = request.id;
-        self.check_not_of_the_future(id)?;
-        match (&request.first_written, request.settle) {
-            (Some(key), true) if !verified => self.settle(id, place(&map, key)?, until).await,
-            (Some(key), settle) => {
-                let cause = settle.then_some(AbortCause::Client);
-                self.look_up(id, vec![place(&map, key)?], cause, until).await
-            }
-            (None, settle) => {
-                let response = self
-                    .look_up(id, map.transactional_groups().collect(), None, until)
-                    .await?;
-                match &response.outcome {
-                    // A participant has prepared the transaction, but there is no decision. The receipt identifies the
-                    // home group, which must record the abort.
-                    TransactionOutcome::Undecided if settle => {
-                        let home = self.participant(response.receipt.group)?;
-                        self.look_up(id, vec![home], Some(AbortCause::Client), until).await
-                    }
-                    TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
-                        reason: format!(
-                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; \
-                             to abort the transaction, set `first_written` to the first key that it writes, and set \
-                             `first_written_verified` to true"
-                        ),
-                    }),
-                    _ => Ok(response),
-                }
-            }
+    /// Returns whether each key of a committed transaction was written in the group that this coordinator planned.
+    async fn is_same_split(&self, request: &CommitRequest, as_planned: bool, receipts: &[Receipt]) -> bool {
+        if !as_planned {
+            // The groups may know of a move that this coordinator has not seen yet.
+            let newest = receipts.iter().map(|receipt| receipt.map_version).max();
+            let _ = self
+                .0
+                .table
+                .catch_up(newest.unwrap_or_default(), Instant::now() + MAP_WAIT)
+                .await;
         }
-    }
-
-    /// Aborts a transaction unless it is decided. `named` is the client's unverified guess at the home group. Only an
-    /// abort record in the real home group prevents a commit, so this function first queries all groups to find the
-    /// home group. If no group has seen the transaction, nothing is aborted and the result is `NotSeen`: a commit can
-    /// still arrive. Once such a transaction is 30 s old, groups reject it and the result is `Expired`.
-    async fn settle(
-        &self,
-        id: TransactionId,
-        named: Participant,
-        until: Instant,
-    ) -> Result<OutcomeResponse, RequestError> {
-        let all = self.map().transactional_groups().collect();
-        let response = self.look_up(id, all, None, until).await?;
-        if response.outcome != TransactionOutcome::Undecided {
-            return Ok(response);
-        }
-        let home = self.participant(response.receipt.group)?;
-        // The client's write right was checked only for the keyspace of the key that it named, so do not abort in
-        // another keyspace.
-        if home.keyspace != named.keyspace {
-            let reason = format!(
-                "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; specify the \
-                 first key that the transaction writes"
-            );
-            return Err(RequestError::Invalid { reason });
-        }
-        self.look_up(id, vec![home], Some(AbortCause::Client), until).await
-    }
-
-    /// Aborts an undecided transaction on an operator's command.
-    /// If the home group was removed, the command can also commit the transaction.
-    ///
-    /// # Errors
-    /// The command is invalid, or the outcome could not be determined.
-    pub async fn resolve(&self, request: ResolveRequest, until: Instant) -> Result<OutcomeResponse, RequestError> {
-        let id = request.id;
-        self.check_not_of_the_future(id)?;
-        if self.map().is_removed(request.home) {
-            return self.end_without_home(request, until).await;
-        }
-        if request.commit {
-            let reason = format!(
-                "the home group of {id} still exists, so only that group can commit the transaction; nothing was \
-                 changed; --abort aborts the transaction unless it is already committed"
-            );
-            return Err(RequestError::Invalid { reason });
-        }
-        let mut home = self.participant(request.home)?;
-        // Search all groups for the home group, because the operator may have named the wrong group. The search has its
-        // own timeout, so that a group without a primary cannot block the abort.
-        let soon = until.min(Instant::now() + LOOK_BEFORE_RESOLVE);
-        let all = self.map().transactional_groups().collect();
-        if let Ok(response) = self.look_up(id, all, None, soon).await {
-            match response.outcome {
-                TransactionOutcome::Undecided => home = self.participant(response.receipt.group)?,
-                TransactionOutcome::NotSeen | TransactionOutcome::Expired => {}
-                TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_) => return Ok(response),
-            }
-        }
-        self.look_up(id, vec![home], Some(AbortCause::Operator), until).await
-    }
-
-    async fn look_up(
-        &self,
-        id: TransactionId,
-        places: Vec<Participant>,
-        settle: Option<AbortCause>,
-        until: Instant,
-    ) -> Result<OutcomeResponse, RequestError> {
-        if places.is_empty() {
-            let reason =
-                "no keyspace of this cluster supports transactions; create a sync, raft or paxos keyspace".into();
-            return Err(RequestError::Invalid { reason });
-        }
-        let wanted = Wanted::LookUp { id, places, settle };
-        match self.ask(wanted, 0, until, None).await {
-            Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse {
-                outcome: state.into(),
-                receipt,
-            }),
-            Ok(other) => Err(unfit(&other)),
-            Err(error) if settle.is_some() => Err(named(id, error)),
-            // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
-            Err(error) => Err(error.of_read()),
-        }
+        let history = &self.0.slot_history;
+        history.observe(&self.map(), || self.0.clock.now().wall_ms);
+        as_planned || history.is_unchanged_for(request)
     }
 
     /// Rejects a transaction id whose start time is more than 30 s ahead of the groups' replicated time. Groups would
     /// otherwise keep the transaction's records until that future time. This check runs before any call to a group.
-    fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
+    pub(crate) fn check_not_of_the_future(&self, id: TransactionId) -> Result<(), RequestError> {
         let max_age = u64::try_from(MAX_TRANSACTION_AGE.as_millis()).unwrap_or(u64::MAX);
         if id.begun_at_ms > self.0.clock.now().wall_ms.saturating_add(max_age) {
             return Err(RequestError::Invalid {
@@ -386,8 +300,17 @@ impl Coordinator {
         Ok(self.map())
     }
 
+    /// Returns the map for a request that got `WrongGroup` with the map `planned`. The core rejects the new plan if the
+    /// deadline has passed.
+    pub(crate) async fn map_after(&self, planned: &ClusterMap) -> Arc<ClusterMap> {
+        if self.map().version() == planned.version() {
+            self.0.table.wait(MAP_WAIT).await;
+        }
+        self.map()
+    }
+
     /// Sends a request to the event loop and waits for the response.
-    async fn ask(
+    pub(crate) async fn ask(
         &self,
         wanted: Wanted,
         bytes: usize,
@@ -445,7 +368,7 @@ fn size(request: &CommitRequest) -> usize {
 
 /// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors
 /// unchanged.
-fn named(id: TransactionId, error: RequestError) -> RequestError {
+pub(crate) fn named(id: TransactionId, error: RequestError) -> RequestError {
     match error {
         RequestError::Unknown { reason } => RequestError::Unknown {
             reason: format!("transaction {id}: {reason}; look up its outcome with `fulcrum txn show {id}`"),
@@ -454,7 +377,7 @@ fn named(id: TransactionId, error: RequestError) -> RequestError {
     }
 }
 
-fn unfit(reply: &Reply) -> RequestError {
+pub(crate) fn unfit(reply: &Reply) -> RequestError {
     tracing::error!(
         ?reply,
         "unexpected response type from the two-phase commit state machine"

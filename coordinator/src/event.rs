@@ -2,7 +2,7 @@
 
 use fulcrum_common::budget::Share;
 use fulcrum_two_phase::{CallId, Input, Plan, PlannedRead, Reply, RequestId};
-use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, TraceContext, TransactionId};
+use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Slot, TraceContext, TransactionId};
 use tokio::sync::oneshot;
 
 /// An input of the coordinator's event loop.
@@ -48,6 +48,7 @@ pub(crate) enum Wanted {
     LookUp {
         id: TransactionId,
         places: Vec<Participant>,
+        home_slot: Option<Slot>,
         settle: Option<AbortCause>,
     },
 }
@@ -77,10 +78,16 @@ impl Wanted {
                 consistent,
                 deadline,
             },
-            Wanted::LookUp { id, places, settle } => Input::LookUp {
+            Wanted::LookUp {
+                id,
+                places,
+                home_slot,
+                settle,
+            } => Input::LookUp {
                 request,
                 id,
                 places,
+                home_slot,
                 settle,
                 deadline,
             },

@@ -26,12 +26,14 @@ mod effects;
 mod event;
 mod event_loop;
 mod in_doubt;
+mod look_up;
 mod lost_home;
 mod metrics;
 mod pipeline;
 mod plan;
 mod server;
 mod service;
+mod slot_history;
 #[cfg(test)]
 mod tests;
 mod traces;

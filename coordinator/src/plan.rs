@@ -7,7 +7,7 @@ use fulcrum_common::{ClusterMap, Keyspace};
 use fulcrum_two_phase::{Plan, PlannedPart};
 use fulcrum_types::{
     CommitRequest, Condition, Fingerprint, GroupId, InKeyspace, KeyCondition, KeyWrite, KeyspaceId, Mutation, Part,
-    Participant, ReadCheck, RequestError,
+    Participant, ReadCheck, RequestError, Slot,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::Xxh3;
@@ -29,7 +29,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         split.write(&keyspace, what)?;
     }
     split.check_size()?;
-    let home = split.first_written.or(split.first_condition);
+    let (home, home_slot) = split.first_written.or(split.first_condition).unzip();
     let Some(home) = home.or_else(|| split.parts.first_key_value().map(|(participant, _)| *participant)) else {
         return Err(invalid(
             "the transaction is empty; add a read, a condition or a write".into(),
@@ -47,6 +47,7 @@ pub fn plan(map: &ClusterMap, request: CommitRequest) -> Result<Plan, RequestErr
         priority: request.priority,
         fingerprint: Fingerprint(split.hash.digest128()),
         home,
+        home_slot,
         parts,
     })
 }
@@ -64,8 +65,8 @@ struct Split<'a> {
     map: &'a ClusterMap,
     parts: BTreeMap<Participant, Part>,
     written: BTreeSet<(KeyspaceId, Bytes)>,
-    first_written: Option<Participant>,
-    first_condition: Option<Participant>,
+    first_written: Option<(Participant, Slot)>,
+    first_condition: Option<(Participant, Slot)>,
     keys: usize,
     bytes: usize,
     hash: Xxh3,
@@ -94,7 +95,7 @@ impl<'a> Split<'a> {
     }
 
     fn condition(&mut self, keyspace: &str, condition: KeyCondition) -> Result<(), RequestError> {
-        let (_, at) = self.place(keyspace, &condition.key, tag::CONDITION)?;
+        let (keyspace, at) = self.place(keyspace, &condition.key, tag::CONDITION)?;
         match &condition.condition {
             Condition::None => return Err(invalid("a condition is empty; set it or remove it".into())),
             Condition::Absent => self.number(1),
@@ -113,7 +114,8 @@ impl<'a> Split<'a> {
                 self.number(version.0);
             }
         }
-        self.first_condition.get_or_insert(at);
+        self.first_condition
+            .get_or_insert_with(|| (at, keyspace.slot_of(&condition.key)));
         self.parts.entry(at).or_default().conditions.push(condition);
         Ok(())
     }
@@ -145,7 +147,8 @@ impl<'a> Split<'a> {
                 keyspace.name
             )));
         }
-        self.first_written.get_or_insert(at);
+        self.first_written
+            .get_or_insert_with(|| (at, keyspace.slot_of(&write.key)));
         self.parts.entry(at).or_default().writes.push(write);
         Ok(())
     }
@@ -262,6 +265,7 @@ mod tests {
         let plan = plan(&map, request).unwrap();
         let orders = map.keyspace_by_name("orders").unwrap();
         assert_eq!(plan.home.group, orders.group_of(b"{b}"));
+        assert_eq!(plan.home_slot, Some(orders.slot_of(b"{b}")));
         assert_eq!((plan.shape(), plan.parts.len()), (Shape::Spanning, 2));
         let home = plan.parts.iter().find(|part| part.participant == plan.home).unwrap();
         assert_eq!((home.part.reads.len(), home.part.writes.len()), (0, 2));

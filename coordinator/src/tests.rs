@@ -1,5 +1,7 @@
 //! Tests of the coordinator with stubbed groups.
 
+mod slot_moves;
+
 use crate::{Bounds, Coordinator, Metrics};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -117,7 +119,9 @@ fn answer(to: Participant, step: &TransactionOperation) -> TransactionAnswer {
             info(to, Pending::InDoubt, to.group.0),
             info(to, Pending::Unresolved, 50),
         ]),
-        TransactionOperation::LookUp(_) => TransactionAnswer::State(TransactionState::NotSeen),
+        TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. } => {
+            TransactionAnswer::State(TransactionState::NotSeen)
+        }
         TransactionOperation::Validate { .. } => TransactionAnswer::Validation(Validation::Valid),
         TransactionOperation::Forget(_) | TransactionOperation::Heartbeat(_) => TransactionAnswer::Done,
     }

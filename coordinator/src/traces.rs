@@ -105,7 +105,12 @@ impl Traces {
             Op::Decide(decide) => Some(decide.id),
             Op::Resolve(all) => all.iter().map(|one| one.id).find(followed),
             Op::Forget(ids) => ids.iter().copied().find(followed),
-            Op::Read { .. } | Op::Validate { .. } | Op::LookUp(_) | Op::Heartbeat(_) | Op::List { .. } => None,
+            Op::Read { .. }
+            | Op::Validate { .. }
+            | Op::LookUp(_)
+            | Op::LookUpBySlot { .. }
+            | Op::Heartbeat(_)
+            | Op::List { .. } => None,
         }
     }
 

@@ -6,6 +6,7 @@
 //! log. Responses contain only what the caller may see (module `visible`).
 
 mod cluster_status;
+pub(crate) mod scaling;
 
 use crate::certificates::ReportAssembler;
 use crate::dispatch::Dispatch;
@@ -298,12 +299,40 @@ impl v1::admin_server::Admin for AdminService {
             let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
             Ok(Response::new(map::keyspace_to_wire(
                 keyspace,
-                begun.groups_of(keyspace.id),
+                begun.active_groups_of(keyspace.id),
             )))
         };
         self.audit
             .verb(&request, Verb::AlterKeyspace, arguments, Some(name), work)
             .await
+    }
+
+    async fn scale_keyspace(
+        &self,
+        request: Request<v1::ScaleKeyspaceRequest>,
+    ) -> Result<Response<v1::Keyspace>, Status> {
+        let until = until(&request, self.default_deadline);
+        let wanted = request.get_ref();
+        let arguments = json!({"name": wanted.name, "groups": wanted.groups, "cancel": wanted.cancel});
+        let work = async { self.scale(wanted, until).await.map(Response::new) };
+        self.audit
+            .verb(&request, Verb::ScaleKeyspace, arguments, Some(&wanted.name), work)
+            .await
+    }
+
+    async fn list_moves(
+        &self,
+        request: Request<v1::ListMovesRequest>,
+    ) -> Result<Response<v1::ListMovesResponse>, Status> {
+        let caller = visible::looking(&request)?;
+        let only = request.into_inner().keyspace;
+        if !only.is_empty() {
+            visible::sees(&caller, &only)?;
+            self.keyspace(&only)?;
+        }
+        let wanted = |name: &str| caller.sees(name) && (only.is_empty() || only == name);
+        let scales = self.scales(wanted).await;
+        Ok(Response::new(v1::ListMovesResponse { scales }))
     }
 
     async fn list_keyspaces(
@@ -314,7 +343,8 @@ impl v1::admin_server::Admin for AdminService {
         let view = self.dispatch.table.view();
         let keyspaces = view.map.keyspaces().values();
         let keyspaces = keyspaces.filter(|keyspace| caller.sees(&keyspace.name));
-        let keyspaces = keyspaces.map(|keyspace| map::keyspace_to_wire(keyspace, view.map.groups_of(keyspace.id)));
+        let keyspaces =
+            keyspaces.map(|keyspace| map::keyspace_to_wire(keyspace, view.map.active_groups_of(keyspace.id)));
         Ok(Response::new(v1::ListKeyspacesResponse {
             keyspaces: keyspaces.collect(),
         }))
@@ -325,7 +355,7 @@ impl v1::admin_server::Admin for AdminService {
         let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
         Ok(Response::new(map::keyspace_to_wire(
             &keyspace,
-            view.map.groups_of(keyspace.id),
+            view.map.active_groups_of(keyspace.id),
         )))
     }
 
@@ -510,6 +540,7 @@ impl v1::admin_server::Admin for AdminService {
             "rebuilds": wanted.rebuilds,
             "rebalance_interval_ms": wanted.rebalance_interval_ms,
             "failover_cooldown_ms": wanted.failover_cooldown_ms,
+            "rebalance_after_ms": wanted.rebalance_after_ms,
         });
         self.audit
             .verb(&request, Verb::SetPlacement, arguments, None, work)

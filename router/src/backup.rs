@@ -7,26 +7,29 @@
 //!
 //! Intents and the decisions of their transactions are stored in different groups. This module combines them, so that
 //! clients see only keys and values.
+//!
+//! Slot moves continue during a cut. If the snapshots do not hold every slot exactly once, the router cuts again.
+
+mod reader;
 
 use crate::admin::{invalid, store_error};
 use crate::requests::unknown_keyspace;
 use crate::service::unexpected;
-use fulcrum_common::ClusterMap;
 use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::Verb;
 use fulcrum_common::entropy::random_u64;
-use fulcrum_common::limits::MAX_TRANSACTION_KEYS;
 use fulcrum_common::metadata::ClusterStore;
 use fulcrum_common::routing::{GroupClient, RoutingTable};
 use fulcrum_common::wire::backup::{cut_from_wire, points_to_wire};
 use fulcrum_common::wire::{Malformed, map, status, v1};
-use fulcrum_two_phase::cut::{Asks, Cutting, NotCut, Unsettled, Verdicts};
+use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_two_phase::cut::{Asks, Cutting, NotCut, is_partition};
 use fulcrum_types::{
-    Answer, Cut, CutAnswer, CutId, CutOperation, CutPage, CutPoint, CutStep, GroupId, Operation, Participant,
-    RequestError,
+    Answer, Cut, CutAnswer, CutId, CutOperation, CutPoint, CutStep, GroupId, Operation, Participant, RequestError,
 };
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
+use reader::{CutReader, slots_at};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,12 +45,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const STEP_WITHIN: Duration = Duration::from_millis(1_500);
 /// Time limit for a group to answer while no group is paused.
 const READ_WITHIN: Duration = Duration::from_secs(10);
-const PAGE_BYTES: u32 = 256 * 1024;
 const PAGES_AHEAD: usize = 2;
-/// Number of attempts to find a replica with the pinned snapshot. Retries are needed because a replica lacks the
-/// snapshot until it has applied the pause entry.
-const ROUNDS: u32 = 4;
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// Time limit for repeating a cut that slot moves have made useless. It is below the default deadline of clients.
+const RECUT_WITHIN: Duration = Duration::from_secs(3);
+/// First pause before such a cut is repeated. Each further pause is 10 ms longer.
+const RECUT_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Clone)]
 pub(crate) struct BackupService {
@@ -139,6 +141,12 @@ fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Partici
     found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
+/// Returns whether a group owns slots. A group that a scale has just added or emptied owns none.
+fn owns_slots(map: &ClusterMap, at: Participant) -> bool {
+    let keyspace = map.keyspace(at.keyspace);
+    keyspace.is_some_and(|keyspace| !keyspace.slots.set_of(at.group).is_empty())
+}
+
 /// Returns the groups outside `saved` that may be the home group of a transaction with a participant in `saved`.
 /// `saved` is the set of groups being backed up. Only the home group knows whether such a transaction is committed.
 fn possible_homes(map: &ClusterMap, saved: &BTreeSet<Participant>) -> BTreeSet<Participant> {
@@ -174,112 +182,17 @@ fn wanted(map: &ClusterMap, named: &[String]) -> Result<BTreeSet<String>, Status
     })
 }
 
-/// Reads one group's state at the cut.
-struct CutReader {
-    groups: Arc<dyn GroupClient>,
-    table: Arc<RoutingTable>,
-    cut: Cut,
-    at: Participant,
-    point: CutPoint,
-}
-
-impl CutReader {
-    async fn run(self, mut start: bytes::Bytes, pages: CutPageSender) {
-        loop {
-            let page = self.page(start).await.map_err(to_status);
-            let next = page.as_ref().ok().and_then(|page| page.next.clone());
-            if pages.send(page).await.is_err() {
-                return;
-            }
-            match next {
-                Some(next) => start = next,
-                None => return,
-            }
-        }
-    }
-
-    async fn page(&self, start: bytes::Bytes) -> Result<v1::CutPage, RequestError> {
-        let read = CutOperation::Read {
-            id: self.cut.id,
-            at: self.point.position,
-            start,
-            max_bytes: PAGE_BYTES,
-        };
-        let mut page = match self.ask(self.at, read).await? {
-            CutAnswer::Page(page) => page,
-            _ => return Err(astray()),
-        };
-        let next = page.next.take();
-        let rows = self
-            .settle(page)
-            .await?
-            .into_iter()
-            .map(|(key, value)| v1::cut_page::Row {
-                key,
-                value: Some(value.into()),
-            });
-        Ok(v1::CutPage {
-            rows: rows.collect(),
-            next,
-        })
-    }
-
-    /// Replaces intents by their values if their transactions were committed before the cut. Drops all other intents.
-    async fn settle(&self, page: CutPage) -> Result<Vec<(bytes::Bytes, fulcrum_types::Versioned)>, RequestError> {
-        let mut verdicts = Verdicts::default();
-        let missing = verdicts.missing(&self.cut, &page, MAX_TRANSACTION_KEYS);
-        for (home, look_up) in missing.map_err(|why| self.useless(&why))? {
-            let CutOperation::LookUp { transactions, .. } = &look_up else {
-                continue;
-            };
-            let ids = transactions.clone();
-            match self.ask(home, look_up).await? {
-                CutAnswer::Verdicts(verdicts_of_home) => verdicts.learn(&ids, &verdicts_of_home),
-                _ => return Err(astray()),
-            }
-        }
-        verdicts.settle(page).map_err(|why| self.useless(&why))
-    }
-
-    fn useless(&self, why: &Unsettled) -> RequestError {
-        tracing::warn!(cut = %self.cut.id, group = %self.at.group, %why, "cannot read the backup: the outcome of a transaction is unknown");
-        if let Unsettled::Outside { id, home } = why {
-            let map = &self.table.view().map;
-            let (saved, home) = (name_of(map, self.at), name_of(map, *home));
-            let reason = format!(
-                "the outcome of transaction {id} in {saved} is unknown: its home group, {home}, had no primary \
-                 when the backup began or is in a keyspace being dropped; no backup was made; see `fulcrum \
-                 status` and `fulcrum keyspace list`"
-            );
-            return RequestError::Unreachable { reason };
-        }
-        RequestError::BackupCutExpired { group: self.at.group }
-    }
-
-    async fn ask(&self, at: Participant, cut: CutOperation) -> Result<CutAnswer, RequestError> {
-        let mut round = 1;
-        loop {
-            match ask(&*self.groups, at, cut.clone(), READ_WITHIN).await {
-                Err(RequestError::BackupCutExpired { .. }) if round < ROUNDS => {
-                    tokio::time::sleep(ROUND_PAUSE * round).await
-                }
-                answer => return answer,
-            }
-            round += 1;
-        }
-    }
+/// Like [`wanted`], but returns the keyspaces themselves.
+fn keyspaces_of<'a>(map: &'a ClusterMap, named: &[String]) -> Result<Vec<&'a Keyspace>, Status> {
+    let names = wanted(map, named)?;
+    let found = names.iter().filter_map(|name| map.keyspace_by_name(name));
+    Ok(found.map(|keyspace| &**keyspace).collect())
 }
 
 /// Decodes the cut that a client sends with its call.
 fn cut_of(wire: Option<v1::Cut>) -> Result<Cut, Status> {
     let wire = wire.ok_or_else(|| malformed(Malformed::missing("cut")))?;
     cut_from_wire(&wire).map_err(malformed)
-}
-
-fn astray() -> RequestError {
-    RequestError::Unknown {
-        reason: "unexpected response type from the shard-node for this backup step".into(),
-    }
 }
 
 #[tonic::async_trait]
@@ -314,6 +227,8 @@ impl v1::backup_server::Backup for BackupService {
                 .map(|(at, keep)| ask(&*self.groups, at, keep, READ_WITHIN));
             // Wait for all groups, even if one fails.
             let answers = join_all(requests).await.into_iter();
+            // A scale may have removed a group whose snapshot is empty or already read.
+            let answers = answers.filter(|answer| !matches!(answer, Err(RequestError::WrongGroup { .. })));
             answers.collect::<Result<Vec<_>, _>>().map_err(to_status)?;
             Ok(Response::new(v1::KeepCutResponse {}))
         };
@@ -349,42 +264,81 @@ impl BackupService {
     }
 
     async fn cut(&self, request: v1::BeginCutRequest) -> Result<Response<v1::Cut>, Status> {
-        let map = self.newest_map().await?;
-        let until = Instant::now() + READ_WITHIN;
-        self.table.catch_up(map.version(), until).await.map_err(to_status)?;
-        let named = request.keyspaces;
-        let wanted = wanted(&map, &named)?;
-        let saved = groups_of(&map, &wanted);
-        if saved.is_empty() {
-            return Err(invalid("there is no keyspace to back up; see `fulcrum keyspace list`"));
-        }
-        let id = match request.id {
-            0 => CutId(random_u64()),
-            drawn => CutId(drawn),
-        };
-        let through = self.participants(&map, id, &saved).await?;
         let (sender, made) = oneshot::channel();
+        let service = self.clone();
         // Finish the cut even if the client disconnects, so that groups are not paused longer than necessary.
-        tokio::spawn(self.clone().make(id, named, saved, through, sender));
+        tokio::spawn(async move {
+            let made = service.cut_between_moves(request, || sender.is_closed()).await;
+            if let Err(Ok((cut, _))) = sender.send(made) {
+                tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
+                service.end_cut(&cut);
+            }
+        });
         let gone = |_| {
             Status::internal(
                 "the router stopped before all groups were paused; no backup was made; start the backup again",
             )
         };
-        let cut = made.await.map_err(gone)??;
-        let keyspaces = wanted.iter().filter_map(|name| map.keyspace_by_name(name));
-        let keyspaces = keyspaces.map(|keyspace| map::keyspace_to_wire(keyspace, map.groups_of(keyspace.id)));
-        Ok(Response::new(v1::Cut {
+        let (_, wire) = made.await.map_err(gone)??;
+        Ok(Response::new(wire))
+    }
+
+    /// Makes cuts until one holds every slot exactly once. Only the first has the client's id, because ids are
+    /// single-use.
+    async fn cut_between_moves(
+        &self,
+        request: v1::BeginCutRequest,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(Cut, v1::Cut), Status> {
+        let mut id = CutId(if request.id == 0 { random_u64() } else { request.id });
+        let (until, mut pause) = (Instant::now() + RECUT_WITHIN, RECUT_PAUSE);
+        loop {
+            if let Some(made) = self.cut_once(id, &request.keyspaces).await? {
+                return Ok(made);
+            }
+            tracing::debug!(cut = %id, "slots changed their owner during the cut");
+            tokio::time::sleep(pause).await;
+            if Instant::now() >= until || is_cancelled() {
+                return Err(not_cut(
+                    "a slot move has not completed its current step (see `fulcrum move list`)",
+                ));
+            }
+            (id, pause) = (CutId(random_u64()), pause + RECUT_PAUSE);
+        }
+    }
+
+    /// Makes one cut with the newest map. Returns `None` if a slot move made the cut useless.
+    async fn cut_once(&self, id: CutId, named: &[String]) -> Result<Option<(Cut, v1::Cut)>, Status> {
+        let map = self.newest_map().await?;
+        let until = Instant::now() + READ_WITHIN;
+        self.table.catch_up(map.version(), until).await.map_err(to_status)?;
+        let wanted = wanted(&map, named)?;
+        let saved = groups_of(&map, &wanted);
+        if saved.is_empty() {
+            return Err(invalid("there is no keyspace to back up; see `fulcrum keyspace list`"));
+        }
+        let through = self.participants(&map, id, &saved).await?;
+        let cut = match make(&self.groups, id, through).await {
+            Err(NotCut::Rejected { at, .. }) if self.table.view().map.is_removed(at.group) => return Ok(None),
+            made => made.map_err(why_not)?,
+        };
+        let keyspaces = self.saved_keyspaces(&cut, &map, named).await;
+        let Ok(Some(keyspaces)) = keyspaces else {
+            self.end_cut(&cut);
+            return keyspaces.map(|_| None);
+        };
+        let wire = v1::Cut {
             id: cut.id.0,
             cluster_id: map.cluster_id().to_string(),
             map_version: map.version().0,
-            keyspaces: keyspaces.collect(),
+            keyspaces,
             groups: points_to_wire(&cut),
-        }))
+        };
+        Ok(Some((cut, wire)))
     }
 
     /// Returns the groups that take part in a cut. These are the groups being backed up (`saved`) and the possible home
-    /// groups of their transactions. A possible home group is included only if it has a primary.
+    /// groups of their transactions. A group without saved keys is included only if it has a primary.
     ///
     /// A home group without a primary cannot commit anything, so the cut omits it. The omission makes the backup fail
     /// only if a group in `saved` has an unresolved transaction whose decision that home group stores. This function
@@ -406,7 +360,7 @@ impl BackupService {
                 Ok(_) => {
                     through.insert(at);
                 }
-                Err(error) if saved.contains(&at) => {
+                Err(error) if saved.contains(&at) && owns_slots(map, at) => {
                     let reason = format!(
                         "{} has no primary that responds ({}); no backup was made; try again, or back up other keyspaces \
                          with --keyspace",
@@ -418,7 +372,7 @@ impl BackupService {
                 Err(error) => {
                     tracing::warn!(
                         cut = %id, group = %at.group, %error,
-                        "a group outside the backed-up keyspaces is not responding; the backup continues without it"
+                        "a group without backed-up keys is not responding; the backup continues without it"
                     );
                 }
             }
@@ -426,46 +380,47 @@ impl BackupService {
         Ok(through)
     }
 
-    /// Makes a cut and sends it to `sender`. Ends the cut if the receiver is gone.
-    async fn make(
-        self,
-        id: CutId,
-        named: Vec<String>,
-        saved: BTreeSet<Participant>,
-        through: BTreeSet<Participant>,
-        sender: oneshot::Sender<Result<Cut, Status>>,
-    ) {
-        let made = make(&self.groups, id, through).await.map_err(why_not);
-        let made = match made {
-            Ok(cut) => match self.is_whole(&named, &saved).await {
-                Ok(()) => Ok(cut),
-                Err(why) => {
-                    self.end_cut(&cut);
-                    Err(why)
-                }
-            },
-            not_made => not_made,
-        };
-        if let Err(Ok(cut)) = sender.send(made) {
-            tracing::info!(cut = %cut.id, "backup client disconnected; releasing the cut");
-            self.end_cut(&cut);
-        }
-    }
-
     fn end_cut(&self, cut: &Cut) {
         send_all(&self.groups, all_of(cut, CutStep::End { id: cut.id }));
     }
 
-    /// Checks that the set of keyspaces to back up did not change during the cut. A keyspace created during the cut
-    /// would be missing from the backup, although one transaction could write both to it and to a saved keyspace.
-    async fn is_whole(&self, named: &[String], saved: &BTreeSet<Participant>) -> Result<(), Status> {
-        let map = self.newest_map().await?;
-        if groups_of(&map, &wanted(&map, named)?) == *saved {
-            return Ok(());
+    /// Describes the saved keyspaces, each with the groups whose snapshots hold slots. `before` is the map from before
+    /// the cut. Returns `None` if a slot is missing or is held twice.
+    ///
+    /// Fails if the set of keyspaces changed during the cut. A keyspace created during the cut would be missing from
+    /// the backup, although one transaction could write both to it and to a saved keyspace.
+    async fn saved_keyspaces(
+        &self,
+        cut: &Cut,
+        before: &ClusterMap,
+        named: &[String],
+    ) -> Result<Option<Vec<v1::Keyspace>>, Status> {
+        let after = self.newest_map().await?;
+        let (old, new) = (keyspaces_of(before, named)?, keyspaces_of(&after, named)?);
+        if !old.iter().map(|one| one.id).eq(new.iter().map(|one| one.id)) {
+            return Err(not_cut(
+                "keyspaces were created or dropped while the backup was starting",
+            ));
         }
-        Err(not_cut(
-            "keyspaces were created or dropped while the backup was starting",
-        ))
+        let mut keyspaces = Vec::new();
+        for (old, new) in old.into_iter().zip(new) {
+            let is_still = old.scaling.current.is_none() && new.scaling.current.is_none() && old.slots == new.slots;
+            let points = cut.points.iter().filter(|(at, _)| at.keyspace == old.id);
+            let snapshots = points.map(|(at, point)| async move {
+                let reported = match is_still {
+                    true => None,
+                    false => slots_at(&*self.groups, cut.id, *at, *point).await?,
+                };
+                Ok::<_, RequestError>((at.group, reported.unwrap_or_else(|| old.slots.set_of(at.group))))
+            });
+            let snapshots = try_join_all(snapshots).await.map_err(|error| not_cut(&error.why()))?;
+            if !is_partition(snapshots.iter().map(|(_, slots)| *slots)) {
+                return Ok(None);
+            }
+            let owners = snapshots.into_iter().filter(|(_, slots)| !slots.is_empty());
+            keyspaces.push(map::keyspace_to_wire(old, owners.map(|(group, _)| group)));
+        }
+        Ok(Some(keyspaces))
     }
 
     fn pages(

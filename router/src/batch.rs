@@ -1,28 +1,81 @@
 //! Serves batches. The router splits a batch by group, sends the parts in parallel and returns the results in the
 //! requested order. If a group fails, only its own items fail.
+//!
+//! If slots move meanwhile, the router splits the affected part again. All parts have the same idempotency key, and
+//! groups recognise a retry slot by slot.
 
-use crate::dispatch::RoutedRequest;
+use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::requests;
 use crate::service::{KvService, map_read, map_seen, unexpected, written};
 use bytes::Bytes;
 use fulcrum_common::Keyspace;
 use fulcrum_common::key::{bytes_of, validate_batch};
+use fulcrum_common::routing::understood;
 use fulcrum_common::wire::batch_get::limit_size;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{
-    Answer, Answered, GroupId, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp, WriteRequest,
+    Answer, Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
+    WriteRequest,
 };
-use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Maps each group to the positions of its keys in the batch.
-fn by_group<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = &'a [u8]>) -> BTreeMap<GroupId, Vec<usize>> {
+/// The positions of some items in the batch, and their group's response.
+type PartResult = (Vec<usize>, Result<Answered, RequestError>);
+
+/// Maps each group to those of `positions` whose keys it owns.
+fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMap<GroupId, Vec<usize>> {
     let mut groups: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
-    for (position, key) in keys.enumerate() {
-        groups.entry(keyspace.group_of(key)).or_default().push(position);
+    for position in positions {
+        let group = keyspace.group_of(&keys[*position]);
+        groups.entry(group).or_default().push(*position);
     }
     groups
+}
+
+/// Sends one request per group, which `part` creates from the positions of the group's keys. Returns the results in the
+/// order of the groups.
+async fn run_parts(
+    dispatch: &Arc<Dispatch>,
+    keyspace: &Keyspace,
+    keys: &[Bytes],
+    asked_by: Option<TraceContext>,
+    part: impl Fn(GroupId, &[usize]) -> RoutedRequest,
+) -> Vec<PartResult> {
+    let send = |(group, positions): (GroupId, Vec<usize>), in_doubt: bool| {
+        let request = RoutedRequest {
+            in_doubt,
+            ..part(group, &positions)
+        };
+        async move { (group, positions, dispatch.run_part(request, asked_by).await) }
+    };
+    let all: Vec<usize> = (0..keys.len()).collect();
+    let mut in_flight = FuturesUnordered::new();
+    for first in by_group(keyspace, keys, &all) {
+        in_flight.push(send(first, false));
+    }
+    let mut results = Vec::with_capacity(in_flight.len());
+    while let Some((group, positions, (result, in_doubt))) = in_flight.next().await {
+        match result {
+            Err(error @ RequestError::WrongGroup { .. }) => {
+                let view = dispatch.table.view();
+                let newest = view.map.keyspace(keyspace.id).map_or(keyspace, |newest| &**newest);
+                let parts = by_group(newest, keys, &positions);
+                if in_doubt || parts.keys().any(|owner| *owner != group) {
+                    for again in parts {
+                        in_flight.push(send(again, in_doubt));
+                    }
+                } else {
+                    results.push((group, (positions, Err(error))));
+                }
+            }
+            result => results.push((group, (positions, result.and_then(understood)))),
+        }
+    }
+    results.sort_by_key(|(group, _)| *group);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 pub(crate) async fn get(
@@ -36,29 +89,24 @@ pub(crate) async fn get(
     service.catch_up(map_read(request.options.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     let consistency = requests::consistency(&keyspace, request.options)?;
-    let groups = by_group(&keyspace, request.keys.iter().map(AsRef::as_ref));
-    let calls = groups.iter().map(|(group, positions)| {
-        let keys = positions
-            .iter()
-            .map(|position| request.keys[*position].clone())
-            .collect();
-        let operation = consistency.request(*group, Query::get(keys));
-        let part = RoutedRequest {
+    let part = |group, positions: &[usize]| {
+        let keys = positions.iter().map(|position| request.keys[*position].clone());
+        RoutedRequest {
             keyspace: keyspace.clone(),
-            group: *group,
-            operation,
-            kind: consistency.kind(*group),
+            group,
+            operation: consistency.request(group, Query::get(keys.collect())),
+            kind: consistency.kind(group),
             name: "batch_get",
             until,
             passthrough: false,
             in_doubt: false,
-        };
-        service.dispatch.ask(part, asked_by)
-    });
-    let results = join_all(calls).await;
+            session: consistency.session.clone(),
+        }
+    };
+    let results = run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part).await;
     let mut items = vec![Item::default(); request.keys.len()];
-    let mut receipts = Vec::with_capacity(groups.len());
-    for (positions, result) in groups.values().zip(results) {
+    let mut receipts = Vec::with_capacity(results.len());
+    for (positions, result) in results {
         match result.and_then(|answered| values(answered, positions.len())) {
             Ok((values, receipt)) => {
                 receipts.push(receipt);
@@ -68,7 +116,7 @@ pub(crate) async fn get(
             }
             Err(error) => {
                 for position in positions {
-                    items[*position].result = Some(R::Error(status::error_to_wire(&error)));
+                    items[position].result = Some(R::Error(status::error_to_wire(&error)));
                 }
             }
         }
@@ -103,23 +151,26 @@ pub(crate) async fn write(
     service.catch_up(map_seen(request.session.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     let session: Option<SessionToken> = request.session.map(Into::into);
-    let key = request.idempotency.map(TryInto::try_into).transpose()?;
-    let groups = by_group(&keyspace, ops.iter().map(|op| op.key.as_ref()));
-    let calls = groups.iter().map(|(group, positions)| {
-        let mine = positions.iter().map(|position| ops[*position].clone()).collect();
-        let seen = session.as_ref().and_then(|token| token.groups.get(group).copied());
+    let key: Option<IdempotencyKey> = request.idempotency.map(TryInto::try_into).transpose()?;
+    // Issue the key here and not for each part, because a part that is split again must keep it.
+    let key_guard = key.is_none().then(|| service.dispatch.key_issuer.next());
+    let idempotency = key.or(key_guard.as_ref().map(|guard| guard.key));
+    let part = |group, positions: &[usize]| {
         let operation = Operation::Write(vec![WriteRequest {
-            idempotency: key,
-            seen,
-            ops: mine,
+            idempotency,
+            seen: session.as_ref().and_then(|token| token.groups.get(&group).copied()),
+            ops: positions.iter().map(|position| ops[*position].clone()).collect(),
         }]);
-        let part = requests::write(keyspace.clone(), *group, operation, until);
-        service.dispatch.ask(part, asked_by)
-    });
-    let results = join_all(calls).await;
+        RoutedRequest {
+            session: session.clone(),
+            ..requests::write(keyspace.clone(), group, operation, until)
+        }
+    };
+    let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
+    let results = run_parts(&service.dispatch, &keyspace, &keys, asked_by, part).await;
     let mut items = vec![Item::default(); ops.len()];
-    let mut receipts = Vec::with_capacity(groups.len());
-    for (positions, result) in groups.values().zip(results) {
+    let mut receipts = Vec::with_capacity(results.len());
+    for (positions, result) in results {
         match result.and_then(written) {
             Ok((outcomes, receipt)) => {
                 receipts.push(receipt.into());
@@ -129,10 +180,51 @@ pub(crate) async fn write(
             }
             Err(error) => {
                 for position in positions {
-                    items[*position].result = Some(R::Error(status::error_to_wire(&error)));
+                    items[position].result = Some(R::Error(status::error_to_wire(&error)));
                 }
             }
         }
     }
     Ok(v1::BatchWriteResponse { items, receipts })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatch::tests::{dispatch, earlier_owner};
+    use fulcrum_common::map::SlotTable;
+    use fulcrum_types::Mutation;
+    use std::sync::Mutex;
+    use std::time::Duration;
+
+    /// The router planned with a map in which one group owned all slots. No node answers, so every part ends at its
+    /// deadline.
+    #[tokio::test]
+    async fn a_part_whose_slots_have_moved_is_split_among_the_new_owners() {
+        let (dispatch, keyspace) = dispatch(99);
+        let old = earlier_owner(&keyspace, b"");
+        let before = Keyspace {
+            slots: SlotTable::from_ranges(&[(0, 1024, old)]).unwrap(),
+            ..(*keyspace).clone()
+        };
+        let keys: Vec<Bytes> = (0..40).map(|n| format!("key {n}").into()).collect();
+        let sent = Mutex::new(Vec::new());
+        let part = |group, positions: &[usize]| {
+            let mut sent = sent.lock().unwrap();
+            let until = Instant::now() + Duration::from_secs(if sent.is_empty() { 60 } else { 0 });
+            sent.push((group, positions.to_vec()));
+            let ops = positions
+                .iter()
+                .map(|at| WriteOp::new(keys[*at].clone(), Mutation::Delete));
+            let operation = Operation::Write(vec![WriteRequest::new(None, ops.collect())]);
+            requests::write(keyspace.clone(), group, operation, until)
+        };
+        let results = run_parts(&dispatch, &before, &keys, None, part).await;
+        let all: Vec<usize> = (0..keys.len()).collect();
+        let owners = by_group(&keyspace, &keys, &all);
+        assert!(owners.len() > 1);
+        assert!(results.iter().map(|(positions, _)| positions).eq(owners.values()));
+        let expected: Vec<_> = [(old, all)].into_iter().chain(owners).collect();
+        assert_eq!(*sent.lock().unwrap(), expected);
+    }
 }

@@ -132,7 +132,10 @@ fn fill(certificate: &mut Certificate, record: Certificate) {
     if !known && record.acknowledged_lost < certificate.acknowledged_lost {
         return;
     }
+    // A node without a replica reports the base 0. The new primary's base applies if it is for the same position.
+    let at_promotion = (record.common == certificate.promotion).then_some(certificate.version_base);
     *certificate = Certificate {
+        version_base: record.version_base.max(at_promotion.unwrap_or(0)),
         old_epoch: certificate.old_epoch,
         new_epoch: certificate.new_epoch,
         promotion: certificate.promotion,

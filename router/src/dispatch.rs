@@ -1,4 +1,7 @@
 //! Sends a request to a group until it is answered, fails with a final error, or its deadline passes.
+//!
+//! If the slot of a one-key request moves, the request continues at the new owner, with the same idempotency key. Other
+//! requests then end with `WrongGroup`, and their callers split them again.
 
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
@@ -8,13 +11,13 @@ use fulcrum_common::key::{validate_keys, validate_writes};
 use fulcrum_common::log_rate_limiter::LogRateLimiter;
 use fulcrum_common::routing::{
     AttemptError, Attempts, Backends, InFlightRequest, RequestKind, RequestOwner, RoutedRequestRef, RoutingTable,
-    RoutingView, requires_split, understood,
+    RoutingView, has_moved, requires_split, understood,
 };
 use fulcrum_common::trace::{self, Span};
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_types::{
     Answered, GroupId, KeyspaceId, Mode, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
-    TraceContext, WriteRequest,
+    SessionToken, Slot, TraceContext, WriteRequest,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,6 +69,8 @@ pub(crate) struct RoutedRequest {
     /// Whether an attempt may have been applied. Updated when the request completes. If a coalesced request is split,
     /// its operations inherit the value.
     pub(crate) in_doubt: bool,
+    /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
+    pub(crate) session: Option<SessionToken>,
 }
 
 /// Callback for the result of a request. It is called exactly once, with the original request and the result.
@@ -80,6 +85,10 @@ struct ClientRequest<D> {
     span: Span,
     /// The idempotency key that the router issued if the write had no key.
     _key_guard: Option<Box<IdempotencyKeyGuard>>,
+    /// Time spent at earlier owners of the request's slot.
+    earlier_time: Duration,
+    /// Number of attempts at earlier owners of the request's slot.
+    earlier_attempts: u32,
     done: D,
 }
 
@@ -113,14 +122,28 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         self.span.event(|| format!("{node} failed: {failure:?}").into());
     }
 
-    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
+    fn complete(mut self, mut result: Result<Reply, RequestError>, attempts: &Attempts, first: NodeId, took: Duration) {
+        let (took, count) = (self.earlier_time + took, self.earlier_attempts + attempts.count());
+        let mut is_split_again = self.request.must_split(&result);
+        if !is_split_again && matches!(result, Err(RequestError::WrongGroup { .. })) {
+            let view = self.in_flight.dispatch.table.view();
+            if self.request.follow_slot(&view) {
+                (self.earlier_time, self.earlier_attempts) = (took, count);
+                self.request.in_doubt = attempts.is_in_doubt();
+                return self.resubmit(&view);
+            }
+            is_split_again = self.request.has_moved(&view);
+            if !is_split_again {
+                result = result.map_err(|error| attempts.finally(error));
+            }
+        }
         let mut request = self.request;
         let result = result.map_err(|error| request.retryable_after_mode_change(error));
-        if !request.must_split(&result) {
-            let completed = request.completed(took, attempts.count());
+        if !is_split_again {
+            let completed = request.completed(took, count);
             self.in_flight.dispatch.metrics.request(&completed, &result);
         }
-        request.trace(self.span, first, attempts, &result);
+        request.trace(self.span, first, count, &result);
         request.in_doubt = attempts.is_in_doubt();
         // Release the in-flight count before calling `done`. `done` may split the request and resend its operations,
         // and they must not be counted twice.
@@ -129,7 +152,65 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
     }
 }
 
+impl<D: RequestCallback> ClientRequest<D> {
+    /// Starts the request again at the new owner of its slot.
+    fn resubmit(mut self, view: &RoutingView) {
+        let (dispatch, group) = (self.in_flight.dispatch.clone(), self.request.group);
+        self.span.event(|| format!("the slot moved to {group}").into());
+        let attempts = dispatch.attempts(&self.request);
+        InFlightRequest::submit(&dispatch.backends, view, Instant::now(), attempts, self);
+    }
+}
+
 impl RoutedRequest {
+    /// Returns whether `view` assigns a slot of the request to another group.
+    fn has_moved(&self, view: &RoutingView) -> bool {
+        has_moved(
+            &view.map,
+            Participant::new(self.keyspace.id, self.group),
+            &self.operation,
+        )
+    }
+
+    /// Returns the slot of a request for one key.
+    fn slot(&self) -> Option<Slot> {
+        match &self.operation {
+            Operation::Read(ReadRequest {
+                query: Query::Get { keys, .. },
+                ..
+            }) if keys.len() == 1 => Some(self.keyspace.slot_of(&keys[0])),
+            Operation::Write(requests) => match &requests[..] {
+                [WriteRequest { ops, .. }] if ops.len() == 1 => Some(self.keyspace.slot_of(&ops[0].key)),
+                _ => None,
+            },
+            Operation::Outcome { slot, .. } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Addresses a one-key request to the owner of its slot in `view`. Returns whether that is another group.
+    pub(crate) fn follow_slot(&mut self, view: &RoutingView) -> bool {
+        let owner = self.slot().zip(view.map.keyspace(self.keyspace.id));
+        let owner = owner.map(|(slot, keyspace)| keyspace.slots.group_of(slot));
+        let Some(group) = owner.filter(|owner| *owner != self.group) else {
+            return false;
+        };
+        self.group = group;
+        let seen = self
+            .session
+            .as_ref()
+            .and_then(|token| token.groups.get(&group).copied());
+        match &mut self.operation {
+            Operation::Read(read) => {
+                read.seen = seen;
+                self.kind = RequestKind::of_read(read.level, seen);
+            }
+            Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
+            _ => {}
+        }
+        true
+    }
+
     /// Returns the number of client requests that this request contains.
     fn requests(&self) -> usize {
         self.operation.requests()
@@ -166,14 +247,14 @@ impl RoutedRequest {
     }
 
     /// Records the result in the span and ends it.
-    fn trace(&self, mut span: Span, node: NodeId, attempts: &Attempts, result: &Result<Reply, RequestError>) {
+    fn trace(&self, mut span: Span, node: NodeId, attempts: u32, result: &Result<Reply, RequestError>) {
         if span.is_recorded() {
             span.set_rpc("fulcrum.internal.v1.Shard", "Exchange");
             span.set("db.operation.name", self.name);
             span.set("fulcrum.keyspace", self.keyspace.name.clone());
             span.set("fulcrum.group", self.group.0);
             span.set("fulcrum.first_node", node.0);
-            span.set("fulcrum.attempts", u64::from(attempts.count()));
+            span.set("fulcrum.attempts", u64::from(attempts));
         }
         span.end(result.as_ref().err());
     }
@@ -230,8 +311,7 @@ impl Dispatch {
         asked_by: Option<TraceContext>,
         done: impl RequestCallback,
     ) {
-        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        let attempts = Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt);
+        let attempts = self.attempts(&request);
         let admitted = within_limits(&request.operation).and_then(|()| self.admit(request.requests()));
         let in_flight = match admitted {
             Ok(admitted) => admitted,
@@ -251,9 +331,16 @@ impl Dispatch {
             request,
             span: trace::follow(trace::SpanSide::Client, "forward", asked_by),
             _key_guard: key_guard.map(Box::new),
+            earlier_time: Duration::ZERO,
+            earlier_attempts: 0,
             done,
         };
         InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
+    }
+
+    fn attempts(&self, request: &RoutedRequest) -> Attempts {
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        Attempts::new(request.group, request.kind, rotation).of_doubt(request.in_doubt)
     }
 
     /// Like [`Self::submit_traced`], but waits for the result.
@@ -262,22 +349,26 @@ impl Dispatch {
         request: RoutedRequest,
         asked_by: Option<TraceContext>,
     ) -> Result<Reply, RequestError> {
+        self.run_part(request, asked_by).await.0
+    }
+
+    /// Like [`Self::run`], for a request that the caller splits again after `WrongGroup`. Also returns whether an
+    /// attempt may have been applied.
+    pub(crate) async fn run_part(
+        self: &Arc<Self>,
+        request: RoutedRequest,
+        asked_by: Option<TraceContext>,
+    ) -> (Result<Reply, RequestError>, bool) {
         let (answer, answered) = oneshot::channel();
         let kind = request.kind;
-        self.submit_traced(
-            &self.table.view(),
-            Instant::now(),
-            request,
-            asked_by,
-            move |_, result| {
-                // The caller may have dropped the receiver.
-                let _ = answer.send(result);
-            },
-        );
+        let done = move |request: RoutedRequest, result| {
+            // The caller may have dropped the receiver.
+            let _ = answer.send((result, request.in_doubt));
+        };
+        self.submit_traced(&self.table.view(), Instant::now(), request, asked_by, done);
         answered.await.unwrap_or_else(|_| {
-            Err(kind.final_error(RequestError::Unknown {
-                reason: "the router is shutting down".into(),
-            }))
+            let reason = "the router is shutting down".into();
+            (Err(kind.final_error(RequestError::Unknown { reason })), true)
         })
     }
 
@@ -380,153 +471,14 @@ fn within_limits(operation: &Operation) -> Result<(), RequestError> {
             query: Query::Get { keys, .. },
             ..
         }) => validate_keys(keys)?,
-        Operation::Read(_) | Operation::Transaction(_) | Operation::Outcome(_) | Operation::Cut(_) => {}
+        Operation::Read(_)
+        | Operation::Transaction(_)
+        | Operation::Outcome { .. }
+        | Operation::Cut(_)
+        | Operation::Move(_) => {}
     }
     Ok(())
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-    use crate::requests;
-    use fulcrum_common::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-    use fulcrum_common::map::{ClusterId, ClusterMap};
-    use fulcrum_common::{KeyspaceOptions, NodeInfo, SystemClock};
-    use fulcrum_types::{Condition, Level, MapVersion, Mutation, WriteOp};
-
-    pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
-        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-        let address = "127.0.0.1:1".into();
-        map.set_node(NodeId(1), NodeInfo { address, zone: None });
-        map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
-        let keyspace = map.keyspace_by_name("k").unwrap().clone();
-        let metrics = Metrics::new(&fulcrum_common::metrics::Metrics::default()).unwrap();
-        let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
-        let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
-        (
-            Arc::new(Dispatch::new(
-                table,
-                Backends::default(),
-                key_issuer,
-                metrics,
-                in_flight_max,
-            )),
-            keyspace,
-        )
-    }
-
-    fn write(ops: Vec<WriteOp>) -> Operation {
-        Operation::Write(vec![WriteRequest::new(None, ops)])
-    }
-
-    fn put(key: usize, value: usize) -> WriteOp {
-        WriteOp::new(vec![b'k'; key], Mutation::put(vec![0; value]))
-    }
-
-    /// Submits a write after its deadline, and returns the error.
-    fn ended(dispatch: &Arc<Dispatch>, keyspace: &Arc<Keyspace>, in_doubt: bool) -> RequestError {
-        let request = requests::write(
-            keyspace.clone(),
-            keyspace.group_of(b"k"),
-            write(vec![put(1, 1)]),
-            Instant::now(),
-        );
-        ended_at_once(dispatch, RoutedRequest { in_doubt, ..request })
-    }
-
-    /// Returns the error of a request that fails before it is sent.
-    fn ended_at_once(dispatch: &Arc<Dispatch>, request: RoutedRequest) -> RequestError {
-        let now = Instant::now();
-        let reported = Arc::new(Mutex::new(None));
-        let sink = reported.clone();
-        dispatch.submit(&dispatch.table.view(), now, request, move |_, result| {
-            *sink.lock().unwrap() = Some(result);
-        });
-        let result = reported.lock().unwrap().take();
-        result.unwrap().err().unwrap()
-    }
-
-    #[test]
-    fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
-        let (dispatch, keyspace) = dispatch(9);
-        let later = Instant::now() + Duration::from_secs(60);
-        let condition = Condition::ValueIs(vec![0; MAX_VALUE_BYTES + 1].into());
-        let expecting = WriteOp { condition, ..put(1, 1) };
-        let write_request = |op| WriteRequest::new(None, vec![op]);
-        let reading = |keys| Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys)));
-        let too_many_bytes = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 1;
-        for (operation, limit) in [
-            (write(vec![put(1, MAX_VALUE_BYTES + 1)]), MAX_VALUE_BYTES),
-            (write(vec![expecting]), MAX_VALUE_BYTES),
-            (write(vec![put(MAX_KEY_BYTES + 1, 1)]), MAX_KEY_BYTES),
-            (write(vec![put(0, 1)]), MAX_KEY_BYTES),
-            (write(vec![put(1, 1); MAX_BATCH_OPS + 1]), MAX_BATCH_OPS),
-            (write(vec![put(1, MAX_VALUE_BYTES); too_many_bytes]), MAX_BATCH_BYTES),
-            (
-                Operation::Write(vec![
-                    write_request(put(1, 1)),
-                    write_request(put(1, MAX_VALUE_BYTES + 1)),
-                ]),
-                MAX_VALUE_BYTES,
-            ),
-            (reading(vec![vec![b'k'; MAX_KEY_BYTES + 1].into()]), MAX_KEY_BYTES),
-        ] {
-            let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
-            let error = ended_at_once(&dispatch, request);
-            let named = matches!(&error, RequestError::Invalid { reason } if reason.contains(&limit.to_string()));
-            assert!(named, "{error:?}");
-            assert_eq!(dispatch.metrics.in_flight.get(), 0);
-        }
-    }
-
-    #[test]
-    fn a_write_that_a_coalesced_request_may_have_applied_ends_as_unknown() {
-        for (in_flight_max, alone) in [(0, RequestError::Overloaded), (9, RequestError::DeadlineExceeded)] {
-            let (dispatch, keyspace) = dispatch(in_flight_max);
-            assert_eq!(ended(&dispatch, &keyspace, false), alone);
-            let doubtful = ended(&dispatch, &keyspace, true);
-            assert!(matches!(doubtful, RequestError::Unknown { .. }), "{doubtful:?}");
-            assert_eq!(dispatch.metrics.in_flight.get(), 0);
-        }
-    }
-
-    #[test]
-    fn a_level_that_a_change_of_the_mode_made_illegal_can_be_retried() {
-        let (_, keyspace) = dispatch(9);
-        let group = keyspace.group_of(b"k");
-        let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
-        let level = Level::Linearizable;
-        let explained = |mode| {
-            request
-                .retryable_after_mode_change(RequestError::IllegalLevel { level, mode })
-                .code()
-        };
-        assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
-        assert_eq!(explained(Mode::Sync), "ILLEGAL_LEVEL");
-    }
-
-    #[test]
-    fn a_write_is_in_doubt_after_its_response_was_lost() {
-        let (dispatch, keyspace) = dispatch(9);
-        for lost in [false, true] {
-            let group = keyspace.group_of(b"k");
-            let request = requests::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
-            let reason = "reset".into();
-            let failure = match lost {
-                true => AttemptError::Lost(reason),
-                false => AttemptError::NotSent(reason),
-            };
-            let mut attempts = Attempts::new(group, request.kind, 0);
-            attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
-            let submitted = ClientRequest {
-                in_flight: dispatch.admit(1).unwrap(),
-                request,
-                span: Span::none(),
-                _key_guard: None,
-                done: move |request: RoutedRequest, _| assert_eq!(request.in_doubt, lost),
-            };
-            let error = attempts.out_of_time();
-            submitted.complete(Err(error), &attempts, NodeId(1), Duration::ZERO);
-        }
-    }
-}
+pub(crate) mod tests;

@@ -136,7 +136,8 @@ impl KeyspaceDrops {
         }
     }
 
-    async fn check_resolved(&self, group: Participant) -> Result<(), DropError> {
+    /// Succeeds if all participants have resolved every transaction that the group committed.
+    pub(crate) async fn check_resolved(&self, group: Participant) -> Result<(), DropError> {
         let list = TransactionOperation::List { limit: LISTED_MAX };
         let Answer::Transaction(TransactionAnswer::List(pending)) =
             self.ask(group, Operation::Transaction(list)).await?

@@ -4,6 +4,7 @@
 //! may run on any thread. A method with a [`Caller`] checks rights as the gRPC API does. All other methods return the
 //! data of all keyspaces.
 
+use crate::admin::scaling::running_scales;
 use crate::admin::{AdminService, status_response};
 use crate::service::KvService;
 use bytes::Bytes;
@@ -86,6 +87,12 @@ impl Inspector {
             metadata_rollback: self.admin.store.rollback().unwrap_or_default(),
             ..status_response(view, None, answers)
         }
+    }
+
+    /// Reports the scales in progress as `Admin.ListMoves` does.
+    #[must_use]
+    pub fn scales(&self, view: &RoutingView, answers: &NodeAnswers) -> Vec<v1::list_moves_response::Report> {
+        running_scales(view, answers, self.wall_ms())
     }
 
     /// Reads the state of placement from the metadata store. Of each node, the result has only `id`, `leased` and

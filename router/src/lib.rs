@@ -44,6 +44,7 @@ mod placing;
 mod primary_change;
 mod proof;
 mod requests;
+mod retired;
 mod scan;
 mod tokens;
 mod visible;

@@ -267,7 +267,10 @@ pub(crate) fn cause(error: &RequestError) -> &'static str {
         }
         RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => "fenced",
         RequestError::Overloaded => "overload",
-        RequestError::WrongGroup { .. } | RequestError::Unreachable { .. } | RequestError::Stopped { .. } => "routing",
+        RequestError::WrongGroup { .. }
+        | RequestError::SlotMoving
+        | RequestError::Unreachable { .. }
+        | RequestError::Stopped { .. } => "routing",
         RequestError::DeadlineExceeded => "deadline",
         RequestError::Unknown { .. } | RequestError::Unfinished { .. } => "unknown_outcome",
         RequestError::CannotServe { .. } => "too_stale",

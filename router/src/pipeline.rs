@@ -26,7 +26,7 @@ use fulcrum_common::wire::rights::Needs;
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::{self, status, timeout, v1};
-use fulcrum_types::{MapVersion, RequestError, TraceContext};
+use fulcrum_types::{MapVersion, RequestError, SessionToken, TraceContext};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -244,18 +244,22 @@ impl KvService {
                 _ => self.pipelined(&view, now, op, &mut coalescer, outbox),
             }
         }
-        for coalesced in coalescer.rest() {
+        let (rest, sequences) = coalescer.rest(&self.dispatch.key_issuer);
+        for coalesced in rest {
             self.submit_coalesced(&view, now, coalesced, outbox);
+        }
+        for writes in sequences {
+            self.submit_in_turn(writes, outbox);
         }
         Ok(count)
     }
 
-    fn pipelined(
+    fn pipelined<'a>(
         &self,
-        view: &RoutingView,
+        view: &'a RoutingView,
         now: Instant,
         op: v1::PipelineOp,
-        coalescer: &mut Coalescer,
+        coalescer: &mut Coalescer<'a>,
         outbox: &Arc<Outbox>,
     ) {
         let (id, trace) = (op.id, wire::trace::from_wire(&op.trace));
@@ -304,14 +308,14 @@ impl KvService {
     /// Adds a write to a coalesced request. An invalid write is sent alone, so that its error affects no other
     /// operation.
     #[expect(clippy::too_many_arguments, reason = "the context of an operation")]
-    fn coalesce_write(
+    fn coalesce_write<'a>(
         &self,
-        view: &RoutingView,
+        view: &'a RoutingView,
         now: Instant,
         id: u64,
         write: Result<SingleKeyWrite, RequestError>,
         until: Instant,
-        coalescer: &mut Coalescer,
+        coalescer: &mut Coalescer<'a>,
         outbox: &Arc<Outbox>,
     ) {
         let decoded = write.and_then(|write| Ok((write.keyspace(view)?, write)));
@@ -378,16 +382,34 @@ impl KvService {
         }
     }
 
+    /// Sends writes of one key, each after the previous one has completed. Retries of concurrent writes could overtake
+    /// each other when the key's slot moves.
+    fn submit_in_turn(&self, writes: Vec<CoalescedRequest>, outbox: &Arc<Outbox>) {
+        let (dispatch, outbox) = (self.dispatch.clone(), outbox.clone());
+        let share = outbox.budget.take(writes.iter().map(|write| write.bytes).sum());
+        tokio::spawn(async move {
+            for mut write in writes {
+                write.request.session = write.sessions.pop().flatten();
+                write.request.follow_slot(&dispatch.table.view());
+                let result = dispatch.run(write.request, None).await;
+                outbox.deliver(write.ids[0], write.kind, result);
+            }
+            drop(share);
+        });
+    }
+
     fn submit_coalesced(&self, view: &RoutingView, now: Instant, coalesced: CoalescedRequest, outbox: &Arc<Outbox>) {
         let CoalescedRequest {
-            request,
+            mut request,
             kind,
             ids,
+            mut sessions,
             bytes,
             key_guards,
         } = coalesced;
         if let [id] = ids[..] {
             let waiter = PipelineWaiter::new(id, kind, bytes, outbox);
+            request.session = sessions.pop().flatten();
             return self.dispatch.submit(view, now, request, |_, result| {
                 drop(key_guards);
                 waiter.respond(result);
@@ -402,18 +424,20 @@ impl KvService {
                 false => outbox.deliver_to_all(&ids, kind, result),
             };
             if !left.is_empty() {
-                send_alone(&dispatch, request, kind, &ids, &left, key_guards, &outbox);
+                let operations = ids.into_iter().zip(sessions);
+                send_alone(&dispatch, request, kind, operations, &left, key_guards, &outbox);
             }
         });
     }
 }
 
-/// Resends some operations of a coalesced request, each as its own request. `left` holds their positions.
+/// Resends some operations of a coalesced request, each as its own request to the current owner of its slot.
+/// `operations` has the id and the session of every operation. `left` holds the positions of those to resend.
 fn send_alone(
     dispatch: &Arc<Dispatch>,
     request: RoutedRequest,
     kind: PassthroughKind,
-    ids: &[u64],
+    operations: impl Iterator<Item = (u64, Option<SessionToken>)>,
     left: &[usize],
     key_guards: Vec<IdempotencyKeyGuard>,
     outbox: &Arc<Outbox>,
@@ -422,11 +446,13 @@ fn send_alone(
     // Keep all router-issued idempotency keys in flight until the last operation completes. Otherwise the low-water
     // mark could advance, and a group could drop an outcome that a retry needs.
     let key_guards = Arc::new(key_guards);
-    for (place, ((bytes, request), id)) in split(request).into_iter().zip(ids).enumerate() {
+    for (place, ((bytes, mut request), (id, session))) in split(request).into_iter().zip(operations).enumerate() {
         if left.binary_search(&place).is_err() {
             continue;
         }
-        let (waiter, key_guards) = (PipelineWaiter::new(*id, kind, bytes, outbox), key_guards.clone());
+        request.session = session;
+        request.follow_slot(&view);
+        let (waiter, key_guards) = (PipelineWaiter::new(id, kind, bytes, outbox), key_guards.clone());
         dispatch.submit(&view, now, request, |_, result| {
             drop(key_guards);
             waiter.respond(result);
@@ -477,94 +503,4 @@ fn map_of(op: &Op) -> MapVersion {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::dispatch::tests::dispatch;
-    use crate::watch::WatchLimiter;
-    use fulcrum_common::SystemClock;
-    use fulcrum_common::lifecycle::Lifecycle;
-    use fulcrum_common::routing::ClusterClock;
-
-    fn service() -> KvService {
-        let dispatch = dispatch(9).0;
-        KvService {
-            watches: WatchLimiter::new(dispatch.metrics.clone(), 1),
-            dispatch,
-            clock: ClusterClock::new(Arc::new(SystemClock)),
-            default_deadline: Duration::from_secs(5),
-            lifecycle: Lifecycle::of("router"),
-        }
-    }
-
-    /// Returns a get that waits forever: its session requires a map version that never arrives. The get has the longest
-    /// deadline that can be encoded.
-    fn get_that_waits_forever() -> v1::PipelineOp {
-        let session = v1::SessionToken {
-            map_version: u64::MAX,
-            ..Default::default()
-        };
-        let options = v1::ReadOptions {
-            session: Some(session),
-            ..Default::default()
-        };
-        let get = v1::GetRequest {
-            keyspace: "k".into(),
-            key: "a".into(),
-            options: Some(options),
-        };
-        v1::PipelineOp {
-            id: 1,
-            op: Some(Op::Get(get)),
-            deadline_ms: u32::MAX,
-            ..Default::default()
-        }
-    }
-
-    fn take_in(service: &KvService, outbox: &Arc<Outbox>) {
-        let view = service.dispatch.table.view();
-        service.pipelined(
-            &view,
-            Instant::now(),
-            get_that_waits_forever(),
-            &mut Coalescer::default(),
-            outbox,
-        );
-    }
-
-    #[test]
-    fn close_deadlines_become_equal_and_lose_little_time() {
-        assert_eq!(coarse(4_993), coarse(5_000));
-        for ms in (1..70_000).chain([u32::MAX]) {
-            assert!(coarse(ms) <= ms && ms - coarse(ms) <= ms / 32, "{ms} ms");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_stopping_router_rejects_new_operations_as_not_applied() {
-        let (service, outbox) = (service(), Arc::new(Outbox::new()));
-        let batch = [get_that_waits_forever()].into_iter().collect();
-        assert_eq!(service.take_in(&Caller::anyone(), batch, &outbox, true), Ok(1));
-        let answer = outbox.take().0.remove(0).encoded_answers().next().unwrap().unwrap();
-        assert_eq!(status::error_from_wire(*answer.error.unwrap()).code(), "STOPPED");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_operation_waits_at_most_a_minute_even_with_a_longer_deadline() {
-        let (service, outbox) = (service(), Arc::new(Outbox::new()));
-        take_in(&service, &outbox);
-        let answered = tokio::time::timeout(Duration::from_secs(61), outbox.filled.notified());
-        answered.await.expect("the operation must fail within a minute");
-        assert_eq!(outbox.take().1, 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_waiting_operation_is_dropped_when_its_stream_ends() {
-        let (service, outbox) = (service(), Arc::new(Outbox::new()));
-        take_in(&service, &outbox);
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        assert_eq!(Arc::strong_count(&outbox), 2, "the operation must wait");
-        outbox.gone.cancel();
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        assert_eq!(Arc::strong_count(&outbox), 1, "the operation must be dropped");
-    }
-}
+mod tests;

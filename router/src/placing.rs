@@ -64,6 +64,7 @@ impl AdminService {
         set(&mut settings.rebuild_after, request.rebuild_after_ms);
         set(&mut settings.rebalance_interval, request.rebalance_interval_ms);
         set(&mut settings.failover_cooldown, request.failover_cooldown_ms);
+        set(&mut settings.rebalance_after, request.rebalance_after_ms);
         if let Some(rebuilds) = request.rebuilds {
             settings.rebuilds = rebuilds as usize;
         }
@@ -84,6 +85,7 @@ fn settings_to_wire(settings: &PlacementTimeouts) -> v1::PlacementSettings {
         rebuilds: count(settings.rebuilds),
         rebalance_interval_ms: ms(settings.rebalance_interval),
         failover_cooldown_ms: ms(settings.failover_cooldown),
+        rebalance_after_ms: ms(settings.rebalance_after),
     }
 }
 

@@ -172,8 +172,8 @@ fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &C
             Some(ViolationReason::Session)
         }
         Operation::Write(_) => with_options(table, request, claims, write_claims),
-        Operation::Outcome(_) => with_options(table, request, claims, write_level),
-        Operation::Transaction(_) | Operation::Cut(_) => None,
+        Operation::Outcome { .. } => with_options(table, request, claims, write_level),
+        Operation::Transaction(_) | Operation::Cut(_) | Operation::Move(_) => None,
     };
     found.map_or(Ok(()), |reason| Err(violated(reason)))
 }

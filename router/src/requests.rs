@@ -49,6 +49,7 @@ pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -
         until,
         passthrough: true,
         in_doubt: false,
+        session: consistency.session,
     })
 }
 
@@ -99,11 +100,15 @@ impl SingleKeyWrite {
         let group = keyspace.group_of(&self.op.key);
         let operation = Operation::Write(vec![WriteRequest {
             idempotency: self.idempotency,
-            seen: self.session.and_then(|token| token.groups.get(&group).copied()),
+            seen: self
+                .session
+                .as_ref()
+                .and_then(|token| token.groups.get(&group).copied()),
             ops: vec![self.op],
         }]);
         Ok(RoutedRequest {
             passthrough: true,
+            session: self.session,
             ..write(keyspace.clone(), group, operation, until)
         })
     }
@@ -133,12 +138,16 @@ pub(crate) fn outcome(
     Ok(RoutedRequest {
         keyspace: keyspace.clone(),
         group: keyspace.group_of(&request.key),
-        operation: Operation::Outcome(key.try_into()?),
+        operation: Operation::Outcome {
+            key: key.try_into()?,
+            slot: keyspace.slot_of(&request.key),
+        },
         kind: RequestKind::ReadAtPrimary(Level::Linearizable),
         name: "get_outcome",
         until,
         passthrough: false,
         in_doubt: false,
+        session: None,
     })
 }
 
@@ -154,6 +163,7 @@ pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operatio
         until,
         passthrough: false,
         in_doubt: false,
+        session: None,
     }
 }
 

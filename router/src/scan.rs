@@ -4,6 +4,9 @@
 //! response covers the range up to its last returned key, or up to the end of the range. The merged rows have no gaps
 //! only up to the *smallest* of these last keys, so the page ends there. The resume token is the last key of the page.
 //! It needs no state in the router, so any router can continue the scan.
+//!
+//! Each page asks every group for the slots that it owns in one version of the cluster map, so that a key comes from
+//! exactly one group. If a slot moves meanwhile, the router reads the page again.
 
 use crate::dispatch::RoutedRequest;
 use crate::requests;
@@ -14,9 +17,8 @@ use fulcrum_common::limits;
 use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::trace::Span;
 use fulcrum_common::wire::{status, v1};
-use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, TraceContext, Versioned};
+use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, SlotSet, TraceContext, Versioned};
 use futures::future::try_join_all;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -121,10 +123,9 @@ impl Scan {
     }
 
     async fn page(&mut self, number: u64) -> Result<v1::ScanPage, RequestError> {
-        let groups: BTreeSet<GroupId> = self.keyspace_groups();
         let limit = u32::try_from(self.left).unwrap_or(u32::MAX).clamp(1, ROWS_PER_GROUP);
         let asked_by = self.span.context().filter(|_| number < PAGES_FOLLOWED);
-        let parts = try_join_all(groups.into_iter().map(|group| self.part(group, limit, asked_by))).await?;
+        let parts = self.parts(limit, asked_by).await?;
         let receipts = parts.iter().map(|part| part.receipt.clone().into()).collect();
         let (mut rows, mut complete) = merge(parts);
         let fits = usize::try_from(self.left).unwrap_or(usize::MAX).min(fitting(&rows));
@@ -154,14 +155,31 @@ impl Scan {
         })
     }
 
-    fn keyspace_groups(&self) -> BTreeSet<GroupId> {
-        let view = self.service.dispatch.table.view();
-        view.map.groups_of(self.keyspace.id).collect()
+    /// Reads the next rows of every group that owns slots.
+    async fn parts(&self, limit: u32, asked_by: Option<TraceContext>) -> Result<Vec<GroupRows>, RequestError> {
+        let table = &self.service.dispatch.table;
+        loop {
+            let map = table.view().map.clone();
+            let keyspace = map.keyspace(self.keyspace.id);
+            let keyspace = keyspace.ok_or_else(|| requests::unknown_keyspace(&self.keyspace.name))?;
+            let mut parts = Vec::new();
+            for group in map.groups_of(keyspace.id) {
+                let slots = keyspace.slots.set_of(group);
+                if !slots.is_empty() {
+                    parts.push(self.part(group, slots, limit, asked_by));
+                }
+            }
+            match try_join_all(parts).await {
+                Err(RequestError::WrongGroup { .. }) if table.view().map.version() > map.version() => {}
+                result => return result,
+            }
+        }
     }
 
     async fn part(
         &self,
         group: GroupId,
+        slots: SlotSet,
         limit: u32,
         asked_by: Option<TraceContext>,
     ) -> Result<GroupRows, RequestError> {
@@ -171,7 +189,7 @@ impl Scan {
             limit,
             max_bytes: BYTES_PER_GROUP.min(limits::MAX_SCAN_BYTES),
         };
-        let operation = self.consistency.request(group, query);
+        let operation = self.consistency.request_of_slots(group, slots, query);
         let request = RoutedRequest {
             keyspace: self.keyspace.clone(),
             group,
@@ -181,6 +199,7 @@ impl Scan {
             until: self.until,
             passthrough: false,
             in_doubt: false,
+            session: None,
         };
         let answered = self.service.dispatch.ask(request, asked_by).await?;
         match answered.answer {

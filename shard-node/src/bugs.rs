@@ -56,6 +56,20 @@ pub enum Bug {
     PrepareWhilePaused,
     /// Treats transactions that are unresolved at a backup's cut as aborted.
     CutWithoutIntents,
+    /// Seals slots although transactions hold locks in them.
+    SealWithLocks,
+    /// Does not record which keys are written during a slot move.
+    ForgetTouched,
+    /// Moves slots without their retry outcomes.
+    OutcomesStay,
+    /// Moves slots without the transaction markers.
+    MarkersStay,
+    /// Serves the moving slots at the destination from the start of a move, before the cluster map has decided.
+    AdoptBeforeMap,
+    /// Adopts slots without raising the version base.
+    VersionsStartAgain,
+    /// Applies writes to sealed slots.
+    ApplyAfterSeal,
 }
 
 /// The bugs planted in a node.

@@ -83,6 +83,8 @@ pub(crate) struct Followers {
 
 /// The connection to the metadata store. Its tasks end when it is dropped.
 pub(crate) struct Cluster {
+    /// `None` until the store is open.
+    pub(crate) store: watch::Receiver<Option<ClusterStore>>,
     calls: mpsc::Sender<Call>,
     inbox: Arc<Inbox>,
     leaving: CancellationToken,
@@ -130,10 +132,11 @@ impl Cluster {
             tokio::spawn(placer.run()),
             tokio::spawn(registration),
             tokio::spawn(open(metadata, cluster, deadline, opened)),
-            tokio::spawn(follow(store, node, deadline, inbox.clone(), followers)),
+            tokio::spawn(follow(store.clone(), node, deadline, inbox.clone(), followers)),
             tokio::spawn(caller.run(waiting)),
         ];
         Self {
+            store,
             calls,
             inbox,
             leaving,

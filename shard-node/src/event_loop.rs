@@ -12,6 +12,7 @@ use crate::effects::Effects;
 use crate::event::{Event, Output};
 use crate::failover_history::PastFailover;
 use crate::inbox::{Inbox, InboxBatch, Notice, Submission};
+use crate::kv::state_machine::VersionBases;
 use crate::metrics::{NodeMetrics, RequestLabels};
 use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::{BatchDone, Certificate, StorageError};
@@ -41,6 +42,8 @@ pub(crate) enum Inquiry {
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
     /// Loss certificates stored on the node, of one group or of all groups.
     Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
+    /// Version bases of the node's replicas.
+    VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
 }
 
 /// The part of a node's status that the event loop keeps, outside of [`Node`].
@@ -245,7 +248,8 @@ impl EventLoop {
     }
 
     fn refresh(&mut self, now: Now, disk_healthy: bool) {
-        if self.node.take_activity() {
+        // Request rates keep decaying after all replicas have become quiescent.
+        if self.node.take_activity() || self.metrics.has_traffic() {
             let statuses: Vec<GroupStatus> = self.node.group_statuses(now).collect();
             self.metrics.replicas(&statuses);
         }
@@ -289,6 +293,9 @@ impl EventLoop {
                     Some(group) => self.node.certificates_of(group),
                     None => self.node.certificates(),
                 });
+            }
+            Inquiry::VersionBases(to) => {
+                let _ = to.send(self.node.version_bases());
             }
         }
     }

@@ -32,6 +32,7 @@ mod metrics;
 mod placement;
 mod runtime;
 mod service;
+mod slot_moves;
 mod traces;
 mod transport;
 

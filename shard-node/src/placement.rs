@@ -6,15 +6,17 @@
 //! exists.
 //!
 //! Placement never touches a replica directly. All nodes receive the changes through their watch of the metadata store.
-//! The service requests transfers of the primary role in the same way as an operator.
+//! The service requests transfers of the primary role in the same way as an operator. For balancing, it asks the nodes
+//! for the sizes and request rates of their replicas.
 
 use crate::metrics::PlacementMetrics;
 use fulcrum_common::metadata::{Leader, NodeLease, PlacementView, Replacement};
 use fulcrum_common::routing::{Backends, RoutingTable};
-use fulcrum_common::wire::internal::HandOverRequest;
+use fulcrum_common::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatusResponse};
 use fulcrum_common::{Clock, ClusterStore, StoreError};
-use fulcrum_placement::{Effect, Placement, RebuildBlocked, assess};
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_placement::{ClusterState, Effect, Measurements, Placement, RebuildBlocked, assess};
+use fulcrum_types::{GroupId, Mono, NodeId, Traffic};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +27,34 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many consecutive failed placement checks, the placement core restarts its measurement of how long each
 /// node has been without a lease.
 const LOOKS_MISSED: u32 = 5;
+/// Number of times that the service asks the nodes for their status within `rebalance_after`.
+const SURVEYS_PER_PERIOD: u32 = 6;
+/// Timeout for a node to report its status.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last status of each live node.
+#[derive(Default)]
+struct Survey {
+    last: Option<Mono>,
+    reports: BTreeMap<NodeId, NodeStatusResponse>,
+}
+
+impl Survey {
+    fn measurements(&self) -> Measurements {
+        let mut measured = Measurements::default();
+        for (node, report) in &self.reports {
+            measured
+                .free_bytes
+                .extend(report.disk.map(|disk| (*node, disk.free_bytes)));
+            for replica in &report.replicas {
+                let usage = measured.groups.entry(GroupId(replica.group)).or_default();
+                usage.bytes = usage.bytes.max(replica.data_bytes);
+                usage.rate = usage.rate + replica.traffic.as_ref().map(Traffic::from).unwrap_or_default().total;
+            }
+        }
+        measured
+    }
+}
 
 /// Runs placement on this node.
 pub(crate) struct Placer {
@@ -45,7 +75,7 @@ impl Placer {
     pub(crate) async fn run(mut self) {
         let backends = self.backends.clone();
         let gap_max = (self.every + self.deadline) * LOOKS_MISSED;
-        let mut acting: Option<Placement> = None;
+        let mut acting: Option<(Placement, Survey)> = None;
         loop {
             tokio::time::sleep(self.every).await;
             let (Some(store), Some(lease)) = (self.store.borrow().clone(), *self.lease.borrow_and_update()) else {
@@ -53,9 +83,12 @@ impl Placer {
                 continue;
             };
             match self.look(&store, lease).await {
-                Ok(Some((leader, view))) => {
-                    let placement = acting.get_or_insert_with(|| Placement::new(gap_max));
+                Ok(Some((leader, mut view))) => {
+                    let (placement, survey) =
+                        acting.get_or_insert_with(|| (Placement::new(gap_max), Survey::default()));
+                    view.cluster_state.measured = survey.measurements();
                     self.act(&store, &backends, placement, leader, &view).await;
+                    self.survey(survey, &view.cluster_state).await;
                 }
                 Ok(None) => acting = self.rest(),
                 // Skip this check, because placement cannot act without the cluster state. The placement core needs no
@@ -68,7 +101,7 @@ impl Placer {
     }
 
     /// Deactivates placement on this node, because another node is active or this node has no lease.
-    fn rest(&self) -> Option<Placement> {
+    fn rest(&self) -> Option<(Placement, Survey)> {
         self.metrics.rest();
         None
     }
@@ -87,6 +120,26 @@ impl Placer {
         let view = self.within(store.placement_view()).await?;
         let leader = view.leader.filter(|leader| leader.node == self.node);
         Ok(leader.map(|leader| (leader, view)))
+    }
+
+    /// Asks the live nodes for their status, if that is due. Keeps the last report of a node that does not answer.
+    async fn survey(&self, survey: &mut Survey, cluster_state: &ClusterState) {
+        let (now, settings) = (self.clock.now().mono, &cluster_state.settings);
+        let interval = settings.rebalance_after / SURVEYS_PER_PERIOD;
+        if !settings.relocates() || survey.last.is_some_and(|last| now.since(last) < interval) {
+            return;
+        }
+        survey.last = Some(now);
+        survey.reports.retain(|node, _| cluster_state.is_alive(*node));
+        let alive = cluster_state.nodes.keys().filter(|node| cluster_state.is_alive(**node));
+        let reports = futures::future::join_all(alive.map(|node| self.status_of(*node))).await;
+        survey.reports.extend(reports.into_iter().flatten());
+    }
+
+    async fn status_of(&self, node: NodeId) -> Option<(NodeId, NodeStatusResponse)> {
+        let mut client = self.backends.client(node, self.table.view().map.address(node)?).ok()?;
+        let response = tokio::time::timeout(SURVEY_TIMEOUT, client.node_status(NodeStatusRequest {})).await;
+        Some((node, response.ok()?.ok()?.into_inner()))
     }
 
     async fn within<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {

@@ -9,10 +9,11 @@ use crate::event_loop::{End, EventLoop, Inquiry};
 use crate::failpoints::{FailpointWatcher, Failpoints};
 use crate::inbox::{Inbox, Notice};
 use crate::listen::{failure, serve};
-use crate::metrics::{NodeMetrics, PlacementMetrics};
+use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::server::{Orders, Started};
 use crate::service::ServiceContext;
+use crate::slot_moves::{MoveRunner, ScaleReports};
 use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
 use fulcrum_common::auth::{Guard, Internal};
@@ -78,6 +79,7 @@ struct NodeTasks {
     closing: CancellationToken,
     server: AbortOnDropHandle<Result<(), String>>,
     _tasks: [AbortOnDropHandle<()>; 2],
+    _slot_moves: Option<AbortOnDropHandle<()>>,
     _metrics: Option<MetricsServer>,
     _failpoints: Option<FailpointWatcher>,
 }
@@ -336,10 +338,23 @@ async fn start(
         groups: others.groups(&table, &dialer, guard.to_show()),
         inbox: inbox.clone(),
     };
+    let (scales, move_metrics) = (Arc::<ScaleReports>::default(), MoveMetrics::new(metrics.served())?);
+    let slot_moves = group_caller.groups.clone().map(|groups| {
+        let runner = MoveRunner {
+            node: config.node(),
+            table,
+            groups,
+            clock: clock.clone(),
+            reports: scales.clone(),
+            metrics: move_metrics,
+        };
+        AbortOnDropHandle::new(tokio::spawn(runner.run(cluster.store.clone())))
+    });
     let effects = Effects::new(transport, cluster.clone(), metrics.clone(), group_caller);
     let context = ServiceContext {
         inbox: inbox.clone(),
         map: map.clone(),
+        scales,
         clock: clock.clone(),
         default_deadline: config.times.default_deadline,
         outstanding_per_stream: config.limits.outstanding_per_stream,
@@ -383,6 +398,7 @@ async fn start(
             closing,
             server,
             _tasks: tasks,
+            _slot_moves: slot_moves,
             _metrics: metrics_server,
             _failpoints: watcher,
         },

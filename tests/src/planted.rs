@@ -7,6 +7,7 @@ use fulcrum_replication::ordered::planted::Bug as CoreBug;
 #[cfg(feature = "planted-bugs")]
 use fulcrum_shard_node::node::Bug as NodeBug;
 use fulcrum_shard_node::node::Node;
+use fulcrum_shard_node::state_machine::StateMachine;
 use fulcrum_two_phase::TwoPhase;
 use fulcrum_two_phase::cut::Cutting;
 #[cfg(feature = "planted-bugs")]
@@ -61,6 +62,18 @@ const PARTICIPANT_BUGS: [NodeBug; 13] = [
     NodeBug::CutWithoutIntents,
 ];
 
+/// Bugs of slot moves. Only runs with moves can find them.
+#[cfg(feature = "planted-bugs")]
+const MOVE_BUGS: [NodeBug; 7] = [
+    NodeBug::SealWithLocks,
+    NodeBug::ForgetTouched,
+    NodeBug::OutcomesStay,
+    NodeBug::MarkersStay,
+    NodeBug::AdoptBeforeMap,
+    NodeBug::VersionsStartAgain,
+    NodeBug::ApplyAfterSeal,
+];
+
 impl PlantedBug {
     /// Plants the bug in a new protocol core.
     pub(crate) fn plant_in_core(self, _core: &mut OrderedReplica) {
@@ -88,6 +101,14 @@ impl PlantedBug {
         cutting
     }
 
+    /// Plants the bug in a state machine that replays the log of a group.
+    pub(crate) fn plant_in_machine(self, _machine: &mut StateMachine) {
+        #[cfg(feature = "planted-bugs")]
+        if let Some(bug) = self.node {
+            _machine.plant(bug);
+        }
+    }
+
     /// Plants the bug in a new node.
     pub(crate) fn plant_in_node(self, _node: &mut Node) {
         #[cfg(feature = "planted-bugs")]
@@ -106,7 +127,8 @@ impl PlantedBug {
             core: Some(*bug),
             ..PlantedBug::default()
         });
-        let node = NODE_BUGS.iter().chain(&PARTICIPANT_BUGS).map(|bug| PlantedBug {
+        let node = NODE_BUGS.iter().chain(&PARTICIPANT_BUGS).chain(&MOVE_BUGS);
+        let node = node.map(|bug| PlantedBug {
             node: Some(*bug),
             ..PlantedBug::default()
         });
@@ -121,6 +143,12 @@ impl PlantedBug {
     #[must_use]
     pub fn is_of_transactions(self) -> bool {
         self.coordinator.is_some() || self.node.is_some_and(|bug| PARTICIPANT_BUGS.contains(&bug))
+    }
+
+    /// Returns whether only runs with slot moves can find the bug.
+    #[must_use]
+    pub fn is_of_moves(self) -> bool {
+        self.node.is_some_and(|bug| MOVE_BUGS.contains(&bug))
     }
 
     /// Returns the replication mode in which the simulation must run to find this bug, or `None` if runs with default

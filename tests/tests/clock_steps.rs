@@ -54,6 +54,7 @@ fn transactions_survive_clock_corrections() {
         mode: Some(Mode::Sync),
         profile: Profile::Swarm,
         transactions: true,
+        moves: false,
     };
     seeds(choice, 20);
 }

@@ -276,6 +276,36 @@ impl LocalCluster {
         true
     }
 
+    /// Starts one more node, with the settings of the last one and without a metrics endpoint. Returns once the cluster
+    /// map has its address.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn add_node(&mut self, zone: Option<&str>) -> Result<NodeId, StartError> {
+        let Some((last, slot)) = self.nodes.last_key_value() else {
+            return Err(StartError::Config("the cluster has no node".to_owned()));
+        };
+        let node = NodeId(last.0 + 1);
+        let config = ShardNodeConfig {
+            node: node.0,
+            metrics_listen: None,
+            data_dir: self.data_dir.join(format!("node-{}", node.0)),
+            zone: zone.map(str::to_owned),
+            ..slot.config.clone()
+        };
+        let faults = Arc::new(NodeFaults::new(self.metadata.clone(), Arc::clone(&self.clock)));
+        let running = None;
+        self.nodes.insert(
+            node,
+            NodeSlot {
+                config,
+                faults,
+                running,
+            },
+        );
+        self.restart_node(node).await.map(|()| node)
+    }
+
     /// Restarts a node on its own data. Returns once the cluster map has its new address.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Arguments of the operator commands `keyspace`, `metadata`, `status` and `failover`.
+//! Arguments of the operator commands `keyspace`, `move`, `metadata`, `status` and `failover`.
 
 use super::positive;
 use clap::{Args, Subcommand};
@@ -13,7 +13,7 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create accounts --mode raft --replication-factor 5"
     )]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves
+    /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -21,6 +21,13 @@ pub enum KeyspaceCommand {
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
+    /// Change the number of shard groups of a keyspace while it serves requests
+    ///
+    /// Slots move to the new groups, or away from the groups with the highest ids. The command shows the progress until
+    /// the scale ends. After Ctrl-C, the scale continues; repeat the command to wait for it again.
+    #[command(after_help = "Examples:\n  fulcrum keyspace scale orders --groups 16\n  \
+                            fulcrum keyspace scale orders --cancel")]
+    Scale(KeyspaceScaleArgs),
     /// List all keyspaces
     #[command(after_help = "Example:\n  fulcrum keyspace list")]
     List,
@@ -42,6 +49,17 @@ pub enum KeyspaceCommand {
         /// `fulcrum txn resolve`
         #[arg(long)]
         force: bool,
+    },
+}
+
+/// Subcommands of `fulcrum move`.
+#[derive(Debug, Subcommand)]
+pub enum MoveCommand {
+    /// List the unfinished slot moves, and the totals of each keyspace's last scale
+    #[command(after_help = "Example:\n  fulcrum move list orders")]
+    List {
+        /// Show only this keyspace
+        keyspace: Option<String>,
     },
 }
 
@@ -126,6 +144,23 @@ pub struct KeyspaceAlterArgs {
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,
+}
+
+/// Arguments of `fulcrum keyspace scale`.
+#[derive(Clone, Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true))]
+pub struct KeyspaceScaleArgs {
+    /// Name of the keyspace
+    pub name: String,
+    /// The new number of shard groups, from 1 to 127
+    #[arg(long, group = "change", value_name = "N")]
+    pub groups: Option<u32>,
+    /// Cancel the scale in progress. Slots that have moved stay in their new groups
+    #[arg(long, group = "change")]
+    pub cancel: bool,
+    /// Do not wait for the scale to end. `fulcrum move list` shows the progress
+    #[arg(long)]
+    pub no_wait: bool,
 }
 
 /// Arguments of `fulcrum status`.

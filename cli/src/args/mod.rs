@@ -18,7 +18,8 @@ mod txn;
 pub use backup::{BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 pub use cert::{CertCommand, CertDevArgs};
 pub use cluster::{
-    FailoverCommand, KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, MetadataCommand, ReplayArgs, StatusArgs,
+    FailoverCommand, KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs, KeyspaceScaleArgs, MetadataCommand,
+    MoveCommand, ReplayArgs, StatusArgs,
 };
 pub use files::{ExportArgs, ImportArgs};
 pub use keys::{CasArgs, DeleteArgs, GetArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
@@ -211,7 +212,7 @@ pub enum Command {
     /// Measure latency, availability, staleness and lost writes of every mode under faults (about 40 s)
     #[command(after_help = "Example:\n  fulcrum tradeoff -o json")]
     Tradeoff(TradeoffArgs),
-    /// Create, list, show, alter and drop keyspaces
+    /// Create, list, show, alter, scale and drop keyspaces
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
     /// Read a key
@@ -253,6 +254,9 @@ pub enum Command {
     /// Show nodes and groups: epochs, primaries, in-sync sets, lag
     #[command(after_help = "Example:\n  fulcrum status users")]
     Status(StatusArgs),
+    /// Show the progress of the slot moves that `keyspace scale` started
+    #[command(subcommand, after_help = "Example:\n  fulcrum move list")]
+    Move(MoveCommand),
     /// Drain or remove a node
     #[command(subcommand, after_help = "Example:\n  fulcrum node drain n2")]
     Node(NodeCommand),
@@ -369,6 +373,8 @@ mod tests {
             "fulcrum lab --data-dir d",
             "fulcrum tradeoff --duration 1s",
             "fulcrum outcome k --client 1 --sequence 1 --issued-at 1",
+            "fulcrum keyspace scale k",
+            "fulcrum keyspace scale k --groups 2 --cancel",
             "fulcrum node drain",
             "fulcrum placement set",
             "fulcrum placement set --rebuild-after 0s",

@@ -49,9 +49,12 @@ pub struct PlacementSetArgs {
     /// Maximum number of concurrent rebuilds in the cluster
     #[arg(long, value_name = "N")]
     pub rebuilds: Option<u32>,
-    /// Minimum interval between two moves of primaries for load balancing. 0s disables balancing
+    /// Minimum interval between two primary transfers for balancing. 0s disables balancing of primaries and replicas
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     pub rebalance_interval: Option<Duration>,
+    /// How long the nodes must be unbalanced before replicas are relocated. 0s keeps replicas where they are
+    #[arg(long, value_parser = duration::parse, value_name = "TIME")]
+    pub rebalance_after: Option<Duration>,
     /// How long balancing pauses after a failover
     #[arg(long, value_parser = duration::parse, value_name = "TIME")]
     pub failover_cooldown: Option<Duration>,

@@ -168,6 +168,8 @@ mod tests {
             groups: Vec::new(),
             dropping: false,
             becoming: None,
+            scaling: None,
+            retired: Vec::new(),
         };
         let json = as_json(&keyspace, Some(PAUSES));
         let sum = |what: &str| {

@@ -1,5 +1,6 @@
 //! `fulcrum keyspace`: creates, changes, lists, shows and drops keyspaces.
 
+use super::scale;
 use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
@@ -7,7 +8,7 @@ use crate::render::{Align, Table, number_of};
 use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::config::duration;
-use fulcrum_types::RequestError;
+use fulcrum_types::{GroupId, RequestError};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ pub async fn run(context: &Context, command: &KeyspaceCommand) -> CommandResult 
     match command {
         KeyspaceCommand::Create(args) => create(context, args).await,
         KeyspaceCommand::Alter(args) => alter(context, args).await,
+        KeyspaceCommand::Scale(args) => scale::scale(context, args).await,
         KeyspaceCommand::List => list(context).await,
         KeyspaceCommand::Show { name } => show(context, name).await,
         KeyspaceCommand::Drop { name, yes, force } => drop_keyspace(context, name, *yes, *force).await,
@@ -199,6 +201,12 @@ async fn show(context: &Context, name: &str) -> CommandResult {
     if let Some(target) = &keyspace.becoming {
         table.row(["changing to".to_owned(), changeable(target)]);
     }
+    if let Some(scaling) = &keyspace.scaling {
+        table.row(["state".to_owned(), scale::heading(scaling)]);
+    }
+    if !keyspace.retired.is_empty() {
+        table.row(["retired groups".to_owned(), names(&keyspace.retired)]);
+    }
     print(&table.render(context.paint))?;
     Ok(Exit::Ok)
 }
@@ -226,7 +234,7 @@ fn state(keyspace: &KeyspaceInfo) -> String {
         _ if keyspace.dropping => "dropping".to_owned(),
         Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
         Some(_) => "changing".to_owned(),
-        None => "in use".to_owned(),
+        None => keyspace.scaling.as_ref().map_or("in use".to_owned(), scale::heading),
     }
 }
 
@@ -254,13 +262,12 @@ fn summary(options: &KeyspaceOptions) -> String {
 
 fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
     let options = &keyspace.options;
-    let groups: Vec<String> = keyspace.groups.iter().map(ToString::to_string).collect();
     vec![
         ("name", keyspace.name.clone()),
         ("id", keyspace.id.to_string()),
         ("mode", options.mode.to_string()),
         ("replication_factor", options.replication_factor.to_string()),
-        ("groups", groups.join(" ")),
+        ("groups", names(&keyspace.groups)),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
         ("min_in_sync", options.min_in_sync.to_string()),
@@ -276,7 +283,11 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn as_json(keyspace: &KeyspaceInfo) -> Value {
+pub(super) fn names(groups: &[GroupId]) -> String {
+    groups.iter().map(GroupId::to_string).collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn as_json(keyspace: &KeyspaceInfo) -> Value {
     json!({
         "id": keyspace.id.0,
         "name": keyspace.name,
@@ -284,6 +295,8 @@ fn as_json(keyspace: &KeyspaceInfo) -> Value {
         "groups": keyspace.groups.iter().map(|group| group.0).collect::<Vec<_>>(),
         "options": options_as_json(&keyspace.options),
         "becoming": keyspace.becoming.as_ref().map(options_as_json),
+        "scaling": keyspace.scaling.as_ref().map(scale::scale_json),
+        "retired": keyspace.retired.iter().map(|group| group.0).collect::<Vec<_>>(),
     })
 }
 

@@ -12,6 +12,7 @@ pub mod metadata;
 pub mod node;
 pub mod placement;
 pub mod replay;
+pub mod scale;
 pub mod status;
 pub mod token;
 pub mod tradeoff;
@@ -29,4 +30,5 @@ pub mod backup;
 pub mod export;
 pub mod import;
 
+mod hot_slots;
 mod written;

@@ -36,15 +36,17 @@ fn change(args: &PlacementSetArgs) -> PlacementChange {
         rebuilds: args.rebuilds,
         rebalance_interval: args.rebalance_interval,
         failover_cooldown: args.failover_cooldown,
+        rebalance_after: args.rebalance_after,
     }
 }
 
 fn render(settings: &PlacementSettings) -> String {
     format!(
-        "rebuild after       {}\nrebuilds            {} at a time, at most one per node\nrebalance interval  {}\nfailover cooldown   {}\n",
+        "rebuild after       {}\nrebuilds            {} at a time, at most one per node\nrebalance interval  {}\nrebalance after     {}\nfailover cooldown   {}\n",
         duration::format(settings.rebuild_after),
         settings.rebuilds,
         duration::format(settings.rebalance_interval),
+        duration::format(settings.rebalance_after),
         duration::format(settings.failover_cooldown)
     )
 }
@@ -55,6 +57,7 @@ fn as_json(settings: &PlacementSettings) -> Value {
         "rebuild_after_ms": ms(settings.rebuild_after),
         "rebuilds": settings.rebuilds,
         "rebalance_interval_ms": ms(settings.rebalance_interval),
+        "rebalance_after_ms": ms(settings.rebalance_after),
         "failover_cooldown_ms": ms(settings.failover_cooldown),
     })
 }

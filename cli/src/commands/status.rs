@@ -1,6 +1,7 @@
 //! `fulcrum status`: shows nodes and groups as the nodes report them.
 
-use super::node;
+use super::keyspace::names;
+use super::{hot_slots, node, scale};
 use crate::args::StatusArgs;
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
@@ -17,11 +18,18 @@ const FREE_DISK_MIN: f64 = 0.15;
 /// Shows the cluster status.
 pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
     let admin = context.client().await?.admin();
-    let status = admin.status(args.keyspace.as_deref()).await;
+    let only = args.keyspace.as_deref();
+    let (status, scales) = tokio::join!(admin.status(only), admin.list_moves(only));
     let status = status.map_err(|error| CliError::client("cannot show the status", &error))?;
-    match context.json() {
-        true => context.print_json(&as_json(&status))?,
-        false => print(&render(&status, context.paint))?,
+    // A router of an older release cannot list moves.
+    let scales = scales.iter().flatten().filter(|report| !report.moves.is_empty());
+    if context.json() {
+        let mut all = as_json(&status);
+        all["scales"] = scales.map(scale::as_json).collect();
+        context.print_json(&all)?;
+    } else {
+        let scales: String = scales.map(|report| format!("\n{}\n", scale::summary(report))).collect();
+        print(&(render(&status, context.paint) + &scales))?;
     }
     Ok(Exit::Ok)
 }
@@ -40,6 +48,7 @@ fn render(status: &ClusterStatus, paint: Paint) -> String {
     text.push_str(&keyspaces(status, paint));
     text.push('\n');
     text.push_str(&groups(status, paint));
+    text.push_str(&hot_slots::render(status, paint));
     text.push_str(&placement(status, paint));
     text
 }
@@ -119,7 +128,7 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, (usize, DataSize)> {
     let mut keyspaces: BTreeMap<&str, (usize, DataSize)> = BTreeMap::new();
     for group in &status.groups {
         let (groups, data) = keyspaces.entry(&group.keyspace).or_default();
-        *groups += 1;
+        *groups += usize::from(!group.retired);
         *data = *data + group.data();
     }
     keyspaces
@@ -170,10 +179,6 @@ fn zones(placement: &PlacementStatus) -> Vec<String> {
         lines.push(format!("could use more zones: {narrow}"));
     }
     lines
-}
-
-fn names(groups: &[GroupId]) -> String {
-    groups.iter().map(GroupId::to_string).collect::<Vec<_>>().join(" ")
 }
 
 fn groups(status: &ClusterStatus, paint: Paint) -> String {
@@ -230,6 +235,9 @@ fn lag(group: &GroupStatus) -> String {
 }
 
 fn state(group: &GroupStatus, paint: Paint) -> String {
+    if group.retired && group.ready {
+        return "retired".to_owned();
+    }
     if group.needs_forced_start {
         return paint.red("no in-sync replica has data: run `fulcrum failover force`");
     }
@@ -284,6 +292,7 @@ fn as_json(status: &ClusterStatus) -> Value {
             "name": name,
             "groups": groups,
             "data": data_json(data),
+            "traffic": hot_slots::as_json(status, name),
         })).collect::<Vec<_>>(),
         "groups": status.groups.iter().map(group_json).collect::<Vec<_>>(),
         "placement": status.placement.as_ref().map(placement_json),
@@ -319,11 +328,13 @@ fn group_json(group: &GroupStatus) -> Value {
         "mode": group.mode.name(),
         "slots": group.slots,
         "data": data_json(group.data()),
+        "traffic": hot_slots::rate_json(group.traffic().total),
         "epoch": group.epoch.0,
         "config_version": group.config_version.0,
         "primary": group.primary.map(|node| node.0),
         "in_sync": group.in_sync.iter().map(|node| node.0).collect::<Vec<_>>(),
         "ready": group.ready,
+        "retired": group.retired,
         "needs_forced_start": group.needs_forced_start,
         "missing_voters": group.missing_voters.iter().map(|node| node.0).collect::<Vec<_>>(),
         "replicas": group.replicas.iter().map(|replica| json!({
@@ -346,7 +357,7 @@ fn group_json(group: &GroupStatus) -> Value {
 mod tests {
     use super::*;
     use fulcrum_client::{DiskSpace, DrainingNode};
-    use fulcrum_types::{ConfigVersion, Epoch, GroupId, Index, MapVersion, Mode};
+    use fulcrum_types::{ConfigVersion, Epoch, GroupId, Index, MapVersion, Mode, Rate, Slot, Traffic};
     use std::time::Duration;
 
     fn replica(node: u64, role: Option<Role>, behind: u64) -> ReplicaStatus {
@@ -365,6 +376,7 @@ mod tests {
                 keys: 1200 - behind,
                 bytes: 3 << 20,
             },
+            traffic: Traffic::default(),
         }
     }
 
@@ -401,6 +413,7 @@ mod tests {
             ready: true,
             needs_forced_start: false,
             missing_voters: Vec::new(),
+            retired: false,
         };
         ClusterStatus {
             cluster_id: "c".into(),
@@ -468,6 +481,23 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         assert_eq!(json["nodes"][0]["data"]["keys"], 1200);
         assert_eq!(json["keyspaces"][0]["data"]["bytes"], 3 << 20);
         assert_eq!(json["groups"][0]["data"]["keys"], 1200);
+    }
+
+    #[test]
+    fn the_hottest_slots_by_requests_and_by_bytes_are_shown() {
+        let mut status = sample();
+        let rate = |requests, bytes| Rate { requests, bytes };
+        let slots = (1..=7).map(|n| (Slot(n), rate(u64::from(n) * 100, u64::from(8 - n))));
+        status.groups[0].replicas[0].traffic = Traffic::new(rate(3000, 50), slots);
+        status.groups[0].replicas[1].traffic = Traffic::new(rate(50, 0), [(Slot(7), rate(50, 0))]);
+        let shown = render(&status, Paint::plain());
+        let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        let rows = "users all - 3,050 50 B users 7 g1 750 1 B users 6 g1 600 2 B users 5 g1 500 3 B users 3 g1 300 5 B";
+        assert!(shown.contains(rows), "{shown}");
+        assert_eq!(
+            as_json(&status)["keyspaces"][0]["traffic"]["hot_slots"][0],
+            json!({"slot": 7, "group": 1, "requests_per_second": 750, "bytes_per_second": 1})
+        );
     }
 
     #[test]

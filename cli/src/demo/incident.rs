@@ -267,6 +267,7 @@ mod tests {
             ready: true,
             needs_forced_start: false,
             missing_voters: Vec::new(),
+            retired: false,
         };
         ClusterStatus {
             cluster_id: "c".into(),

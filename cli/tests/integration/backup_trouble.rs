@@ -85,7 +85,7 @@ fn catches(child: &Child, signal: Signal) -> bool {
 }
 
 /// Waits until the condition holds.
-fn until(what: &str, within: Duration, mut so: impl FnMut() -> bool) {
+pub(crate) fn until(what: &str, within: Duration, mut so: impl FnMut() -> bool) {
     let end = Instant::now() + within;
     while !so() {
         assert!(Instant::now() < end, "{what}: not within {within:?}");

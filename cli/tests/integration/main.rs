@@ -6,4 +6,5 @@ mod encryption;
 mod end_to_end;
 mod records;
 mod replay;
+mod scale;
 mod support;

@@ -161,7 +161,10 @@ fn failed_on_a_condition(error: &Error) -> bool {
 
 fn checked(answer: v1::CommitResponse, writes: usize) -> Result<Committed, Error> {
     let committed = Committed::try_from(answer)?;
-    if let CommitOutcome::Committed { versions, .. } = &committed.outcome {
+    // The response to a repeated commit has no versions if slots have moved since the first one.
+    if let CommitOutcome::Committed { versions, .. } = &committed.outcome
+        && !versions.is_empty()
+    {
         check_count("versions", versions.len(), writes)?;
     }
     Ok(committed)

@@ -4,7 +4,9 @@ use crate::support::{Reaction, connected};
 #[allow(dead_code, reason = "each test file uses a part of it")]
 use fulcrum_client::{Error, ErrorAction, RequestError, WatchEvent, WatchPosition, WatchToken};
 use fulcrum_common::wire::v1;
-use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, Version, Versioned};
+use fulcrum_types::{
+    Change, ChangeKind, Cursor, GroupId, LogPosition, MapVersion, ReplicatedTime, SlotSet, Version, Versioned,
+};
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
 
@@ -16,14 +18,12 @@ fn token(position: WatchPosition) -> WatchToken {
     WatchToken {
         map_version: MapVersion(1),
         groups: [(GroupId(1), position)].into(),
+        slot: None,
     }
 }
 
 fn behind(index: u64) -> WatchPosition {
-    WatchPosition {
-        cursor: Cursor::behind(at(index)),
-        loading: None,
-    }
+    WatchPosition::at(Cursor::behind(at(index)))
 }
 
 fn start(position: WatchPosition) -> v1::WatchResponse {
@@ -104,13 +104,10 @@ async fn the_token_moves_past_each_event() {
     let mut events = client.keyspace("k").watch().events();
     for part in [1, 2] {
         events.try_next().await.unwrap().unwrap();
-        let half = WatchPosition {
-            cursor: Cursor {
-                position: at(5),
-                part: Some(part),
-            },
-            loading: None,
-        };
+        let half = WatchPosition::at(Cursor {
+            position: at(5),
+            part: Some(part),
+        });
         assert_eq!(events.token(), Some(token(half)));
     }
     assert!(matches!(events.try_next().await, Ok(Some(WatchEvent::Progress(_)))));
@@ -122,7 +119,7 @@ async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
     let (fake, client) = connected().await;
     let to_load = WatchPosition {
         cursor: Cursor::default(),
-        loading: Some("".into()),
+        loading: [("".into(), SlotSet::ALL)].into(),
     };
     let row = |key: &'static str| v1::scan_page::Row {
         key: key.into(),

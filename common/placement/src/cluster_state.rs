@@ -1,7 +1,7 @@
 //! State of the whole cluster at one revision of the metadata store: the input of placement.
 
 use crate::choose::Load;
-use fulcrum_types::{GroupConfiguration, GroupId, NodeId};
+use fulcrum_types::{GroupConfiguration, GroupId, NodeId, Rate};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -15,6 +15,34 @@ pub struct ClusterState {
     pub groups: BTreeMap<GroupId, GroupEntry>,
     /// Placement timeouts and limits.
     pub settings: PlacementTimeouts,
+    /// What the nodes last reported. The metadata store does not hold it.
+    pub measured: Measurements,
+}
+
+/// Sizes, loads and free disk space, as the nodes report them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Measurements {
+    /// Size and load of the groups. A missing group counts as empty and idle.
+    pub groups: BTreeMap<GroupId, Usage>,
+    /// How many more bytes each node can store. A missing node counts as unlimited.
+    pub free_bytes: BTreeMap<NodeId, u64>,
+}
+
+/// Size and load of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Size of the keys and values of one replica.
+    pub bytes: u64,
+    /// The requests that all replicas serve together.
+    pub rate: Rate,
+}
+
+impl Measurements {
+    /// Whether the node has space for a replica of the group. Requires twice the size, because compaction copies data.
+    pub(crate) fn fits(&self, group: GroupId, node: NodeId) -> bool {
+        let bytes = self.groups.get(&group).map_or(0, |usage| usage.bytes);
+        self.free_bytes.get(&node).is_none_or(|free| *free / 2 > bytes)
+    }
 }
 
 /// A node.
@@ -37,6 +65,8 @@ pub struct GroupEntry {
     pub placed: Vec<NodeId>,
     /// The current configuration of the group.
     pub configuration: GroupConfiguration,
+    /// Whether slots are moving in the group's keyspace. Balancing then skips the group.
+    pub moving: bool,
 }
 
 /// Placement timeouts and limits. They apply to the whole cluster.
@@ -46,10 +76,13 @@ pub struct PlacementTimeouts {
     pub rebuild_after: Duration,
     /// Maximum number of concurrent rebuilds in the cluster. Each node receives at most one.
     pub rebuilds: usize,
-    /// Minimum time between two transfers that balance primaries. Zero disables balancing.
+    /// Minimum time between two transfers that balance primaries. Zero disables all balancing.
     pub rebalance_interval: Duration,
-    /// How long placement suspends the balancing of primaries after a failover of any group.
+    /// How long placement suspends balancing after a failover of any group.
     pub failover_cooldown: Duration,
+    /// How long a healthy cluster must be unbalanced before placement relocates replicas. A size or load must also last
+    /// this long to count. With zero, replicas stay on their nodes and primaries are balanced by their number.
+    pub rebalance_after: Duration,
 }
 
 impl Default for PlacementTimeouts {
@@ -59,11 +92,18 @@ impl Default for PlacementTimeouts {
             rebuilds: 3,
             rebalance_interval: Duration::from_secs(10),
             failover_cooldown: Duration::from_secs(30),
+            rebalance_after: Duration::from_secs(60),
         }
     }
 }
 
 impl PlacementTimeouts {
+    /// Whether placement relocates replicas to balance the nodes.
+    #[must_use]
+    pub fn relocates(&self) -> bool {
+        !self.rebalance_interval.is_zero() && !self.rebalance_after.is_zero()
+    }
+
     /// Checks that the values are usable.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 //!
 //! # Guarantees
 //! - A group that has permanently lost replicas gets new ones on live nodes, spread over as many zones as possible.
-//! - Primaries are spread over the nodes.
+//! - Replicas and primaries are spread over the nodes by number, size and load. A new node receives its share.
 //! - No change loses a committed write, and no change triggers an endless series of further changes.
 //! - In a healthy, balanced cluster nothing moves.
 //!
@@ -22,9 +22,12 @@
 //!    it from the in-sync set.
 //! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
 //!    While at least half of the nodes that hold replicas have no lease, no rebuild starts.
-//! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. The source node must lead at least
-//!    two more groups than the target. Transfers are at least `rebalance_interval` apart. No transfer starts within
-//!    `failover_cooldown` of a failover, or while a group is under-replicated.
+//! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
+//!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, or while a group is
+//!    under-replicated.
+//! 5. *Balance the replicas.* If the cluster has been healthy and unbalanced for `rebalance_after`, placement
+//!    **relocates** replicas by steps 1 to 3. A relocation widens the spread of a group over zones, or keeps it and
+//!    evens out the nodes. Balancing skips keyspaces in which slots are moving.
 //!
 //! Groups in `raft` and `paxos` change their voters themselves, one at a time, until the voters match `replicas`. Two
 //! rules differ for them:
@@ -38,20 +41,23 @@
 //! counts only while placement observes it.
 //!
 //! # Modules
-//! `cluster_state` is the input, `assessment` summarises it, `core` decides the changes, and `choose` selects nodes.
+//! `cluster_state` is the input, `assessment` summarises it, `core` keeps the timers, `turn` decides repairs, and
+//! `choose` selects their nodes. `balance` decides relocations and transfers with the help of `weights`.
 //!
 //! # Limitations
-//! - New nodes receive replicas only through a rebuild or a drain. Replicas do not move to improve the spread over
-//!   zones.
-//! - The size and load of a group are ignored. Every replica counts the same.
-//! - Only single transfers are considered. Primaries can stay unbalanced if balancing them needs a chain of transfers.
+//! - All nodes count as equally powerful. The load of a group counts for each of its replicas, even if it is only reads.
+//! - Rebuilds and drains choose nodes by the number of replicas. Balancing corrects for size and load afterwards.
+//! - Only single changes are considered. Nodes can stay unbalanced if balancing them needs a swap or a chain.
 
 mod assessment;
+mod balance;
 mod choose;
 mod cluster_state;
 mod core;
+mod turn;
+mod weights;
 
 pub use assessment::{Assessment, Draining, Rebuild, assess};
 pub use choose::{Load, place};
-pub use cluster_state::{ClusterState, GroupEntry, NodeEntry, PlacementTimeouts};
+pub use cluster_state::{ClusterState, GroupEntry, Measurements, NodeEntry, PlacementTimeouts, Usage};
 pub use core::{Effect, Placement, Reason, RebuildBlocked};

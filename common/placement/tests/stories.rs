@@ -1,5 +1,6 @@
 //! Scenarios in which nodes die, return and drain, one per test. One more test runs random scenarios.
 
+mod balancing;
 mod world;
 
 use fulcrum_placement::{Effect, Reason, RebuildBlocked, assess};
@@ -136,6 +137,7 @@ fn drain(create: Create) {
 #[test]
 fn a_cancelled_drain_moves_nothing_more() {
     let mut world = World::new(5, 0, 10, 3);
+    world.cluster_state.settings.rebalance_after = std::time::Duration::ZERO;
     world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
     world.run_for(8);
     world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = false;
@@ -284,7 +286,7 @@ fn no_single_transfer_improves_the_balance(world: &World, seed: u64) {
 #[test]
 fn reasons_have_names() {
     assert_eq!(
-        [Reason::Rebuild, Reason::Remove, Reason::Release].map(Reason::name),
-        ["rebuild", "remove", "release"]
+        [Reason::Rebuild, Reason::Rebalance, Reason::Remove, Reason::Release].map(Reason::name),
+        ["rebuild", "rebalance", "remove", "release"]
     );
 }

@@ -7,6 +7,8 @@ pub enum Verb {
     CreateKeyspace,
     /// Changes the options of a keyspace.
     AlterKeyspace,
+    /// Changes the number of groups of a keyspace, or cancels such a change.
+    ScaleKeyspace,
     /// Drops a keyspace with its data.
     DropKeyspace,
     /// Makes another replica of a group its primary.
@@ -43,9 +45,10 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::CreateKeyspace,
         Self::AlterKeyspace,
+        Self::ScaleKeyspace,
         Self::DropKeyspace,
         Self::Promote,
         Self::ForceStart,
@@ -70,6 +73,7 @@ impl Verb {
         match self {
             Verb::CreateKeyspace => "keyspace.create",
             Verb::AlterKeyspace => "keyspace.alter",
+            Verb::ScaleKeyspace => "keyspace.scale",
             Verb::DropKeyspace => "keyspace.drop",
             Verb::Promote => "failover.promote",
             Verb::ForceStart => "failover.force",
@@ -95,7 +99,12 @@ impl Verb {
     #[must_use]
     pub const fn is_of_one_keyspace(self) -> bool {
         match self {
-            Verb::CreateKeyspace | Verb::AlterKeyspace | Verb::DropKeyspace | Verb::Promote | Verb::ForceStart => true,
+            Verb::CreateKeyspace
+            | Verb::AlterKeyspace
+            | Verb::ScaleKeyspace
+            | Verb::DropKeyspace
+            | Verb::Promote
+            | Verb::ForceStart => true,
             Verb::DrainNode
             | Verb::RemoveNode
             | Verb::SetPlacement

@@ -32,7 +32,8 @@ impl KeyspaceSpec {
             ..KeyspaceSpec::default()
         };
         if *self != changeable {
-            let reason = "only mode, replication_factor, default_level and min_in_sync can be changed";
+            let reason = "only mode, replication_factor, default_level and min_in_sync can be changed; \
+                          `fulcrum keyspace scale` changes the number of groups";
             return Err(value("options", reason));
         }
         let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
@@ -177,6 +178,7 @@ mod tests {
             slots: SlotTable::from_ranges(&[(0, SLOTS, GroupId(1))]).unwrap(),
             dropping: false,
             alteration: Alteration::default(),
+            scaling: Default::default(),
         }
     }
 

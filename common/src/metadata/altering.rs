@@ -14,6 +14,7 @@ impl ClusterStore {
         let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
             let found = map.keyspace_by_name(name);
             let before = found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))?.clone();
+            before.check_not_scaling()?;
             let mut keyspace = Keyspace::clone(&before);
             keyspace.begin_alter(spec).map_err(MapError::from)?;
             let replication_factor = keyspace.target().replication_factor;

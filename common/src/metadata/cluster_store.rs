@@ -20,11 +20,10 @@ use super::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
 };
 use crate::auth::{NotAToken, TokenTable};
-use crate::entropy::random_u64;
 use crate::keyspace::KeyspaceOptions;
-use crate::map::{ClusterId, ClusterMap, MapError, NodeInfo, Unfit};
+use crate::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use bytes::Bytes;
-use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
+use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::collections::{BTreeMap, BTreeSet};
@@ -287,14 +286,28 @@ impl ClusterStore {
             let Some(result) = change(&mut map, &mut others)? else {
                 return Ok((None, Arc::new(before)));
             };
-            let mut ops = changes(&self.map_keys, &before, &map)?;
-            ops.append(&mut others);
-            let unchanged = self.map_unchanged(before.version());
-            if let TxnOutcome::Succeeded { revision } = self.metadata.txn(vec![unchanged], ops).await? {
-                return Ok((Some(result), Arc::new(map.with_version(MapVersion(revision.0)))));
+            if let Some(stored) = self.replace_map(&before, map, others).await? {
+                return Ok((Some(result), stored));
             }
         }
         Err(map_is_busy())
+    }
+
+    /// Stores `map` and applies `others` in one transaction, if the stored map is still `before`. Returns the map with
+    /// its new version, or `None` if nothing was changed.
+    pub(super) async fn replace_map(
+        &self,
+        before: &ClusterMap,
+        map: ClusterMap,
+        mut others: Vec<Op>,
+    ) -> Result<Option<Arc<ClusterMap>>, StoreError> {
+        let mut ops = changes(&self.map_keys, before, &map)?;
+        ops.append(&mut others);
+        let unchanged = self.map_unchanged(before.version());
+        Ok(match self.metadata.txn(vec![unchanged], ops).await? {
+            TxnOutcome::Succeeded { revision } => Some(Arc::new(map.with_version(MapVersion(revision.0)))),
+            TxnOutcome::Failed { .. } => None,
+        })
     }
 
     /// Creates a keyspace with all its groups. Returns its id and the new map.
@@ -304,27 +317,12 @@ impl ClusterStore {
         options: KeyspaceOptions,
     ) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
         let (live, drained) = self.live_and_drained().await?;
-        // Skip a random number of ids. Otherwise, a store restored from a snapshot could reuse the id of a group that
-        // was created after the snapshot. That would be unsafe, because replicas store their data under the group id.
-        let gap = u32::try_from(random_u64() >> 32).unwrap_or(u32::MAX);
-        let gap = if self.metadata.can_roll_back() { gap } else { 0 };
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-            map.skip_ids(gap);
-            let nodes = map.nodes().keys().copied();
-            let unfit = Unfit {
-                dead: nodes.filter(|node| !live.contains(node)).collect(),
-                drained: drained.clone(),
-            };
+            map.skip_ids(self.id_gap());
+            let unfit = map.unfit(&live, &drained);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
             for group in map.groups_of(id) {
-                let key = self.configuration_key(group);
-                let first = GroupConfiguration {
-                    epoch: Epoch::ZERO,
-                    replicas: campaign_order(group, map.replicas(group)),
-                    ..GroupConfiguration::default()
-                };
-                let value = encode_configuration(&key, &first)?;
-                ops.push(Op::put(key, value));
+                ops.push(self.put_first_configuration(map, group)?);
             }
             Ok(Some(id))
         };
@@ -545,17 +543,6 @@ fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
         key: found.key.clone(),
         detail: "the disk version is not a decimal number".to_owned(),
     })
-}
-
-/// Rotates the replica list of a new group so that the preferred primary, `replicas[0]`, campaigns first.
-///
-/// In a new group, the replica at position `(group id - 1) % replicas` campaigns first. Placement puts the preferred
-/// primary at the front of its list.
-fn campaign_order(group: GroupId, replicas: &[NodeId]) -> Vec<NodeId> {
-    let mut replicas = replicas.to_vec();
-    let places = u64::try_from(replicas.len()).unwrap_or(1).max(1);
-    replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
-    replicas
 }
 
 pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {

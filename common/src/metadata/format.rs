@@ -71,6 +71,9 @@ struct SettingsV1 {
     rebuilds: u64,
     rebalance_interval_ms: u64,
     failover_cooldown_ms: u64,
+    /// Absent if the setting has its default, so that releases without it can still read the value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rebalance_after_ms: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -138,6 +141,9 @@ pub(super) fn encode_settings(key: &str, settings: &PlacementTimeouts) -> Result
         rebuilds: settings.rebuilds as u64,
         rebalance_interval_ms: millis(settings.rebalance_interval),
         failover_cooldown_ms: millis(settings.failover_cooldown),
+        rebalance_after_ms: Some(settings.rebalance_after)
+            .filter(|after| *after != PlacementTimeouts::default().rebalance_after)
+            .map(millis),
     };
     encode(key, &stored)
 }
@@ -149,6 +155,9 @@ pub(super) fn decode_settings(key: &str, bytes: &[u8]) -> Result<PlacementTimeou
         rebuilds: usize::try_from(stored.rebuilds).unwrap_or(usize::MAX),
         rebalance_interval: Duration::from_millis(stored.rebalance_interval_ms),
         failover_cooldown: Duration::from_millis(stored.failover_cooldown_ms),
+        rebalance_after: stored
+            .rebalance_after_ms
+            .map_or(PlacementTimeouts::default().rebalance_after, Duration::from_millis),
     })
 }
 

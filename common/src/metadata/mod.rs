@@ -27,10 +27,12 @@ mod embedded;
 mod format;
 mod placing;
 mod rollback;
+mod scaling;
 mod snapshot;
 mod state;
 mod store_file;
 mod stored_map;
+mod stored_scaling;
 #[cfg(test)]
 mod tests;
 mod tokens;

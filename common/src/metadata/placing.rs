@@ -261,6 +261,7 @@ fn fill(
             wanted: keyspace.target().replication_factor as usize,
             placed: group.replicas.clone(),
             configuration,
+            moving: keyspace.scaling.current.is_some(),
         };
         cluster_state.groups.insert(*id, entry);
     }

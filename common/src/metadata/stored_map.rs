@@ -11,8 +11,9 @@
 
 use super::cluster_store::StoreError;
 use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe};
+use super::stored_scaling::ScalingV1;
 use super::{KeyValue, Op};
-use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use bytes::Bytes;
 use fulcrum_types::{GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
@@ -21,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const HEAD_FORMAT: u32 = 2;
-const PART_FORMAT: u32 = 1;
+/// Format 2 adds `scaling`. A keyspace that was never scaled keeps format 1, so that older releases can still read it.
+const PART_FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -61,6 +63,8 @@ struct PartV1 {
     initial_mode: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mode_change: Option<ModeChangeV1>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scaling: Option<ScalingV1>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -339,8 +343,9 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         let replicas = map.replicas(*id).iter().map(|node| node.0).collect();
         (id.0, PartGroupV1 { replicas })
     });
+    let was_scaled = keyspace.scaling != Scaling::default();
     let part = PartV1 {
-        format: PART_FORMAT,
+        format: if was_scaled { PART_FORMAT } else { 1 },
         name: keyspace.name.clone(),
         options: options_v1(&keyspace.options),
         groups: groups.collect(),
@@ -349,6 +354,7 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         becoming: keyspace.alteration.becoming.as_ref().map(options_v1),
         initial_mode: keyspace.alteration.initial_mode.map(|mode| mode.to_string()),
         mode_change: keyspace.alteration.mode_change.map(ModeChangeV1::of),
+        scaling: was_scaled.then(|| ScalingV1::of(&keyspace.scaling)),
     };
     encode(key, &part)
 }
@@ -381,6 +387,7 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
             initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
             mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
         },
+        scaling: stored.scaling.map(ScalingV1::decode).unwrap_or_default(),
     };
     let groups = stored.groups.into_iter().map(|(group, stored)| {
         let replicas = stored.replicas.into_iter().map(NodeId).collect();
@@ -420,6 +427,7 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
             slots,
             dropping: false,
             alteration: Default::default(),
+            scaling: Default::default(),
         });
     }
     Ok(map)

@@ -4,6 +4,7 @@
 //! error, because skipping the command would make the replica differ from its peers. A shard-node therefore rejects a
 //! request with an unknown kind before it proposes the command.
 
+use super::slot_move::{get_operation, get_slot, put_operation, put_slot};
 use super::transaction::{
     get_cause, get_fingerprint, get_id, get_part, get_participant, get_parts, get_resolution, put_cause,
     put_fingerprint, put_id, put_part, put_participant, put_parts, put_resolution,
@@ -12,8 +13,8 @@ use super::write::{get_idempotency, get_op, millis, op_size, put_idempotency, pu
 use super::{Decoder, Malformed, get_list, get_option, put_list, put_option, put_varint};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
-    Condition, CutId, CutStep, Decide, IdempotencyKey, KeyWrite, Part, Participant, PrepareRequest, Priority,
-    Resolution, Transact, TransactionId, WriteOp, WriteRequest,
+    Condition, CutId, CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest,
+    Priority, Resolution, Transact, TransactionId, WriteOp, WriteRequest,
 };
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ mod kind {
     pub(super) const RESOLVE: u8 = 5;
     pub(super) const FORGET: u8 = 6;
     pub(super) const CUT: u8 = 8;
+    pub(super) const MOVE: u8 = 9;
 }
 
 /// Flags at the beginning of each request in [`Command::Write`].
@@ -79,6 +81,8 @@ pub enum Command {
     Forget(Vec<TransactionId>),
     /// A step of a backup cut.
     Cut(CutStep),
+    /// A request of a slot move. Only steps enter the log.
+    Move(Box<MoveOperation>),
 }
 
 /// Why a command could not be decoded. A replica with such a command in its log must stop, because it cannot apply what
@@ -103,6 +107,12 @@ impl Command {
         !encoded.starts_with(&[FORMAT, kind::WRITE])
     }
 
+    /// Whether an encoded command is a step of a slot move.
+    #[must_use]
+    pub fn is_move(encoded: &[u8]) -> bool {
+        encoded.starts_with(&[FORMAT, kind::MOVE])
+    }
+
     /// Encodes the command for a log entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -122,12 +132,14 @@ impl Command {
                 put_id(buffer, decide.id);
                 put_option(buffer, decide.fingerprint, put_fingerprint);
                 put_cause(buffer, decide.cause);
+                put_option(buffer, decide.home_slot, put_slot);
             }),
             Command::Resolve(all) => headed(kind::RESOLVE, |buffer| put_list(buffer, all, put_resolution)),
             Command::Forget(ids) => headed(kind::FORGET, |buffer| {
                 put_list(buffer, ids, |buffer, id| put_id(buffer, *id));
             }),
             Command::Cut(step) => headed(kind::CUT, |buffer| put_cut(buffer, *step)),
+            Command::Move(operation) => encode_move(operation),
         }
     }
 
@@ -154,7 +166,8 @@ impl Command {
             | Command::Decide(_)
             | Command::Resolve(_)
             | Command::Forget(_)
-            | Command::Cut(_) => Vec::new(),
+            | Command::Cut(_)
+            | Command::Move(_) => Vec::new(),
         }
     }
 
@@ -182,10 +195,12 @@ impl Command {
                 id: get_id(&mut decoder)?,
                 fingerprint: get_option(&mut decoder, get_fingerprint)?,
                 cause: get_cause(&mut decoder)?,
+                home_slot: get_option(&mut decoder, get_slot)?,
             }),
             kind::RESOLVE => Command::Resolve(get_list(&mut decoder, get_resolution)?),
             kind::FORGET => Command::Forget(get_list(&mut decoder, get_id)?),
             kind::CUT => Command::Cut(get_cut(&mut decoder)?),
+            kind::MOVE => Command::Move(Box::new(get_operation(&mut decoder)?)),
             other => return Err(CommandError::UnknownKind(other)),
         };
         decoder.finish()?;
@@ -202,6 +217,12 @@ pub fn writes_of(part: &Part) -> Vec<WriteOp> {
         mutation: write.mutation.clone(),
     };
     part.writes.iter().map(op).collect()
+}
+
+/// Encodes a request of a slot move without building a [`Command`] first.
+#[must_use]
+pub fn encode_move(operation: &MoveOperation) -> Bytes {
+    headed(kind::MOVE, |buffer| put_operation(buffer, operation))
 }
 
 /// Encodes the format byte and `kind`, followed by the content that `fill` writes.

@@ -7,6 +7,7 @@
 
 pub mod command;
 pub mod log;
+pub mod slot_move;
 pub mod transaction;
 mod write;
 
@@ -97,6 +98,24 @@ pub fn get_option<T>(
         false => Ok(None),
         true => get(decoder).map(Some),
     }
+}
+
+/// Returns what `put` writes.
+pub fn encode_with(put: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut buffer = BytesMut::new();
+    put(&mut buffer);
+    buffer.freeze()
+}
+
+/// Decodes `bytes` with `get`.
+///
+/// # Errors
+/// `get` fails, or leaves bytes unread.
+pub fn decode_with<T>(bytes: Bytes, get: impl FnOnce(&mut Decoder) -> Result<T, Malformed>) -> Result<T, Malformed> {
+    let mut decoder = Decoder::new(bytes);
+    let value = get(&mut decoder)?;
+    decoder.finish()?;
+    Ok(value)
 }
 
 /// Reads an encoded record from its beginning.

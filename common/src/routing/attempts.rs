@@ -1,7 +1,10 @@
 //! The retry policy of one request: where to send it, and how to handle each result.
 
 use super::view::RoutingView;
-use fulcrum_types::{ErrorAction, GroupId, Level, LogPosition, NodeId, RequestError};
+use fulcrum_types::{
+    CutOperation, ErrorAction, GroupId, Level, LogPosition, MoveRequest, NodeId, Operation, RequestError,
+    TransactionOperation,
+};
 use std::time::Duration;
 
 /// Longest pause between two attempts.
@@ -12,6 +15,15 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// failover, but not an outage. It counts from the first `NotEnoughReplicas` error, because earlier attempts may have
 /// spent time waiting for a primary.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Shortest pause while a slot is moving.
+const MOVE_PAUSE_MIN: Duration = Duration::from_millis(2);
+/// Longest pause while a slot is moving. A seal normally lasts less than 50 ms, so longer pauses would add to it.
+const MOVE_PAUSE_MAX: Duration = Duration::from_millis(10);
+/// After a request has waited this long for a moving slot, its pauses grow like all others.
+const MOVE_IS_SLOW: Duration = Duration::from_secs(1);
+/// How long a prepare waits for a moving slot before its coordinator is told. The transaction may hold locks in other
+/// groups, and the seal may be waiting for a transaction that needs these locks.
+const PREPARE_WAITS_FOR_MOVE: Duration = Duration::from_millis(100);
 
 /// Returns whether a coalesced request must be split after this error, because the error may concern only one
 /// operation. The caller must then send each operation separately.
@@ -21,6 +33,7 @@ pub fn requires_split(error: &RequestError) -> bool {
         error,
         RequestError::Invalid { .. }
             | RequestError::WrongGroup { .. }
+            | RequestError::SlotMoving
             | RequestError::Locked { .. }
             | RequestError::HistoryLost { .. }
     )
@@ -42,6 +55,33 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
+    /// Returns which replicas can serve an operation and whether it can be repeated.
+    #[must_use]
+    pub fn of(operation: &Operation) -> Self {
+        match operation {
+            Operation::Read(read) => Self::of_read(read.level, read.seen),
+            Operation::Outcome { .. } => Self::ReadAtPrimary(Level::Linearizable),
+            Operation::Write(requests) => Self::Write {
+                idempotent: requests.iter().all(|request| request.idempotency.is_some()),
+            },
+            // Any replica may report a decision. A replica that does not know the decision redirects to the primary.
+            Operation::Transaction(TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. }) => {
+                Self::Read(Level::Eventual)
+            }
+            Operation::Transaction(step) if step.is_read() => Self::ReadAtPrimary(Level::Linearizable),
+            // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect
+            // the request.
+            Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => Self::Read(Level::Eventual),
+            Operation::Move(step) if matches!(step.request, MoveRequest::Pull { .. }) => {
+                Self::ReadAtPrimary(Level::Linearizable)
+            }
+            // The group detects duplicates by the id of the transaction, the cut or the move.
+            Operation::Transaction(_) | Operation::Cut(CutOperation::Step(_)) | Operation::Move(_) => {
+                Self::Write { idempotent: true }
+            }
+        }
+    }
+
     /// Returns the kind of a read at `level` by a client that has seen the group at position `seen`.
     ///
     /// If `seen` is `None`, a session read needs the primary, because a backup cannot prove that it has the client's
@@ -123,6 +163,10 @@ pub struct Attempts {
     unable: Vec<NodeId>,
     /// Time from the start of the request until the group first reported too few in-sync replicas.
     short_since: Option<Duration>,
+    /// Time from the start of the request until it first met a moving slot.
+    moving_since: Option<Duration>,
+    /// Whether the request fails after `PREPARE_WAITS_FOR_MOVE`.
+    is_prepare: bool,
     last: Option<Box<RequestError>>,
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
     /// requested data.
@@ -149,10 +193,21 @@ impl Attempts {
             hint: None,
             unable: Vec::new(),
             short_since: None,
+            moving_since: None,
+            is_prepare: false,
             last: None,
             gone: None,
             no_majority: None,
             others_respond: false,
+        }
+    }
+
+    /// Like [`Self::new`], with the retry policy that fits `operation`.
+    #[must_use]
+    pub fn for_operation(group: GroupId, operation: &Operation, rotation: u64) -> Self {
+        Self {
+            is_prepare: matches!(operation, Operation::Transaction(TransactionOperation::Prepare(_))),
+            ..Self::new(group, RequestKind::of(operation), rotation)
         }
     }
 
@@ -241,6 +296,9 @@ impl Attempts {
             self.count += 1;
             return Next::Send(node);
         }
+        if self.waits_for_move(view, &error) {
+            return self.pause_for_move(error, spent);
+        }
         let action = error.action();
         let hint = match &error {
             RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => {
@@ -264,6 +322,32 @@ impl Attempts {
             return self.another(view, node);
         }
         self.pause()
+    }
+
+    /// Returns whether the error will end with the current step of a slot move. During a move, `WrongGroup` means that
+    /// the node or this process has not received the newest map yet.
+    fn waits_for_move(&self, view: &RoutingView, error: &RequestError) -> bool {
+        match error {
+            RequestError::SlotMoving => true,
+            RequestError::WrongGroup { .. } => {
+                let keyspace = view.map.keyspace_of(self.group);
+                keyspace.is_some_and(|keyspace| keyspace.scaling.current.is_some())
+            }
+            _ => false,
+        }
+    }
+
+    fn pause_for_move(&mut self, error: RequestError, spent: Duration) -> Next {
+        let waited = spent.saturating_sub(*self.moving_since.get_or_insert(spent));
+        let gives_up = self.is_prepare && error == RequestError::SlotMoving && waited >= PREPARE_WAITS_FOR_MOVE;
+        self.last = Some(Box::new(error));
+        if gives_up {
+            return Next::Fail(self.verdict());
+        }
+        if waited >= MOVE_IS_SLOW {
+            return self.pause();
+        }
+        self.pause_for((waited / 4).clamp(MOVE_PAUSE_MIN, MOVE_PAUSE_MAX))
     }
 
     /// Returns the error for a request whose deadline has passed.
@@ -356,6 +440,10 @@ impl Attempts {
     fn pause(&mut self) -> Next {
         let pause = (PAUSE_MIN * 2u32.saturating_pow(self.pauses.min(10))).min(PAUSE_MAX);
         self.pauses += 1;
+        self.pause_for(pause)
+    }
+
+    fn pause_for(&mut self, pause: Duration) -> Next {
         self.unable.clear();
         self.no_majority = None;
         self.others_respond = false;
@@ -366,315 +454,4 @@ impl Attempts {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::keyspace::KeyspaceOptions;
-    use crate::map::{ClusterId, ClusterMap, NodeInfo};
-    use crate::routing::{Primary, RoutingTable};
-    use fulcrum_types::{Epoch, Index, LogPosition, MapVersion, Mode};
-    use std::sync::Arc;
-
-    const EARLY: Duration = Duration::ZERO;
-
-    fn table() -> (RoutingTable, GroupId) {
-        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
-        for node in 1..=3 {
-            let info = NodeInfo::new(format!("127.0.0.1:{node}"));
-            map.set_node(NodeId(node), info);
-        }
-        let options = KeyspaceOptions {
-            groups: 1,
-            ..KeyspaceOptions::of(Mode::Sync, 3)
-        };
-        let id = map.add_keyspace("orders", options).unwrap();
-        let group = map.groups_of(id).next().unwrap();
-        (RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))), group)
-    }
-
-    fn led_by(node: u64) -> (Arc<RoutingView>, GroupId) {
-        let (table, group) = table();
-        let primary = Primary {
-            node: NodeId(node),
-            epoch: Epoch(1),
-        };
-        table.set_primary(group, primary);
-        (table.view(), group)
-    }
-
-    fn rejected(error: RequestError) -> AttemptError {
-        AttemptError::Rejected(error)
-    }
-
-    const SAFE: RequestKind = RequestKind::Write { idempotent: true };
-    const UNSAFE: RequestKind = RequestKind::Write { idempotent: false };
-
-    #[test]
-    fn a_write_goes_to_the_primary_and_follows_the_hint() {
-        let (view, group) = led_by(2);
-        let mut write = Attempts::new(group, SAFE, 0);
-        assert_eq!(write.next(&view), Next::Send(NodeId(2)));
-        let hinted = rejected(RequestError::NotPrimary { hint: Some(NodeId(3)) });
-        assert_eq!(write.after(&view, NodeId(2), hinted, EARLY), Next::Send(NodeId(3)));
-    }
-
-    #[test]
-    fn only_writes_have_an_unknown_outcome() {
-        let unknown = || RequestError::Unknown { reason: "lost".into() };
-        assert_eq!(SAFE.final_error(unknown()), unknown());
-        let read = RequestKind::Read(Level::Eventual).final_error(unknown());
-        assert_eq!((read.code(), read.action()), ("UNREACHABLE", ErrorAction::Retry));
-    }
-
-    #[test]
-    fn a_circle_of_hints_ends_in_a_pause() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, SAFE, 0);
-        let mut next = write.next(&view);
-        for _ in 0..3 {
-            let Next::Send(node) = next else { break };
-            let hint = Some(NodeId(node.0 % 3 + 1));
-            next = write.after(&view, node, rejected(RequestError::NotPrimary { hint }), EARLY);
-        }
-        assert!(matches!(next, Next::Pause(_)), "{next:?}");
-    }
-
-    #[test]
-    fn a_write_without_an_idempotency_key_is_not_repeated_if_it_may_have_been_applied() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, UNSAFE, 0);
-        write.next(&view);
-        let next = write.after(&view, NodeId(1), AttemptError::Lost("reset".into()), EARLY);
-        assert!(matches!(next, Next::Fail(RequestError::Unknown { .. })), "{next:?}");
-    }
-
-    #[test]
-    fn a_write_without_an_idempotency_key_is_repeated_if_it_was_not_sent() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, UNSAFE, 0);
-        write.next(&view);
-        let next = write.after(&view, NodeId(1), AttemptError::NotSent("refused".into()), EARLY);
-        assert!(matches!(next, Next::Send(_)), "{next:?}");
-    }
-
-    #[test]
-    fn an_error_after_a_lost_attempt_leaves_the_outcome_unknown() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, SAFE, 0);
-        write.next(&view);
-        write.after(&view, NodeId(1), AttemptError::Lost("reset".into()), EARLY);
-        let next = write.after(&view, NodeId(2), rejected(RequestError::Overloaded), EARLY);
-        assert!(matches!(next, Next::Fail(RequestError::Unknown { .. })), "{next:?}");
-        assert_eq!(write.out_of_time().action(), ErrorAction::CheckOutcome);
-    }
-
-    #[test]
-    fn an_unreachable_node_is_reported_as_not_applied_unless_an_earlier_attempt_may_have_been() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, SAFE, 0);
-        let not_sent = || AttemptError::NotSent("n1 cannot be reached: connection refused".into());
-        write.next(&view);
-        write.after(&view, NodeId(1), not_sent(), EARLY);
-        let reported = "n1 cannot be reached: connection refused; the request was not applied; see `fulcrum status`";
-        assert_eq!(write.out_of_time().to_string(), reported);
-        write.after(&view, NodeId(2), AttemptError::Lost("reset".into()), EARLY);
-        write.after(&view, NodeId(1), not_sent(), EARLY);
-        let reported = write.out_of_time().to_string();
-        assert!(
-            reported.contains("may have been applied") && !reported.contains("not applied"),
-            "{reported}"
-        );
-    }
-
-    #[test]
-    fn an_error_states_only_once_that_the_outcome_is_unknown() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, SAFE, 0);
-        write.next(&view);
-        write.after(&view, NodeId(1), AttemptError::Lost("reset".into()), EARLY);
-        let unknown = RequestError::Unknown {
-            reason: "the lease expired".into(),
-        };
-        write.after(&view, NodeId(2), rejected(unknown.clone()), EARLY);
-        for (reported, reason) in [
-            (
-                write.out_of_time(),
-                "the deadline passed; last error: the lease expired",
-            ),
-            (
-                write.finally(unknown),
-                "an earlier attempt got no response; last error: the lease expired",
-            ),
-        ] {
-            assert_eq!(reported, RequestError::Unknown { reason: reason.into() });
-            assert_eq!(
-                reported.to_string().matches("may have been applied").count(),
-                1,
-                "{reported}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_read_tries_a_replica_and_then_the_primary() {
-        let (view, group) = led_by(2);
-        let replicas = view.map.replicas(group);
-        let not_primary = replicas.iter().position(|node| *node != NodeId(2)).unwrap();
-        let mut read = Attempts::new(group, RequestKind::Read(Level::Session), not_primary as u64);
-        let Next::Send(first) = read.next(&view) else { panic!() };
-        assert_ne!(first, NodeId(2));
-        let behind = RequestError::CannotServe {
-            level: Level::Session,
-            bound: None,
-            hint: None,
-        };
-        assert_eq!(read.after(&view, first, rejected(behind), EARLY), Next::Send(NodeId(2)));
-    }
-
-    #[test]
-    fn reads_spread_over_all_replicas() {
-        let (view, group) = led_by(2);
-        let mut seen: Vec<_> = (0..3)
-            .map(|rotation| Attempts::new(group, RequestKind::Read(Level::Eventual), rotation).next(&view))
-            .map(|next| if let Next::Send(node) = next { node.0 } else { 0 })
-            .collect();
-        seen.sort_unstable();
-        assert_eq!(seen, [1, 2, 3]);
-    }
-
-    #[test]
-    fn a_write_is_retried_for_3_s_while_too_few_replicas_are_in_sync() {
-        let (view, group) = led_by(1);
-        let few = || rejected(RequestError::NotEnoughReplicas { have: 1, need: 2 });
-        let mut write = Attempts::new(group, SAFE, 0);
-        write.next(&view);
-        let first = 2 * IN_SYNC_TIMEOUT;
-        assert!(matches!(write.after(&view, NodeId(1), few(), first), Next::Pause(_)));
-        write.next(&view);
-        let next = write.after(&view, NodeId(1), few(), first + IN_SYNC_TIMEOUT);
-        assert_eq!(next, Next::Fail(RequestError::NotEnoughReplicas { have: 1, need: 2 }));
-    }
-
-    #[test]
-    fn a_lost_majority_is_final_only_if_no_other_replica_responds() {
-        let (view, group) = led_by(1);
-        let no_majority = || RequestError::NoMajority {
-            group,
-            have: 1,
-            need: 2,
-        };
-        let unreachable = || AttemptError::NotSent("connection refused".into());
-        let run = |second: AttemptError, third: AttemptError| {
-            let mut write = Attempts::new(group, SAFE, 0);
-            let mut next = write.next(&view);
-            for failure in [rejected(no_majority()), second, third] {
-                let Next::Send(node) = next else { panic!("{next:?}") };
-                next = write.after(&view, node, failure, EARLY);
-            }
-            next
-        };
-        assert_eq!(run(unreachable(), unreachable()), Next::Fail(no_majority()));
-        assert_eq!(run(unreachable(), rejected(no_majority())), Next::Fail(no_majority()));
-        let elects = rejected(RequestError::NotPrimary { hint: None });
-        assert!(matches!(run(unreachable(), elects), Next::Pause(_)));
-        let lost = run(AttemptError::Lost("no answer".into()), unreachable());
-        assert!(matches!(lost, Next::Fail(RequestError::Unknown { .. })), "{lost:?}");
-    }
-
-    #[test]
-    fn a_write_that_found_a_lock_is_sent_to_the_same_node_again_without_a_pause() {
-        let (view, group) = led_by(2);
-        let mut write = Attempts::new(group, SAFE, 0);
-        write.next(&view);
-        let locked = RequestError::Locked {
-            by: fulcrum_types::TransactionId::default(),
-        };
-        for _ in 0..3 {
-            let next = write.after(&view, NodeId(2), rejected(locked.clone()), EARLY);
-            assert_eq!(next, Next::Send(NodeId(2)));
-        }
-        assert_eq!(write.out_of_time(), locked);
-    }
-
-    #[test]
-    fn a_coalesced_request_fails_if_one_operation_fails_and_is_retried_after_other_errors() {
-        let (view, group) = led_by(2);
-        let mut coalesced = Attempts::new(group, RequestKind::ReadAtPrimary(Level::Linearizable), 0).coalesced();
-        assert_eq!(coalesced.next(&view), Next::Send(NodeId(2)));
-        let lost = coalesced.after(&view, NodeId(2), AttemptError::Lost("reset".into()), EARLY);
-        assert!(matches!(lost, Next::Send(_)), "{lost:?}");
-        for error in [
-            RequestError::Locked {
-                by: fulcrum_types::TransactionId::default(),
-            },
-            RequestError::WrongGroup {
-                map_version: MapVersion(9),
-            },
-            RequestError::Invalid {
-                reason: "the request is too large".into(),
-            },
-        ] {
-            let next = coalesced.after(&view, NodeId(2), rejected(error.clone()), EARLY);
-            assert_eq!(next, Next::Fail(error));
-        }
-    }
-
-    #[test]
-    fn an_invalid_request_fails_without_a_retry() {
-        let (view, group) = led_by(1);
-        let mut write = Attempts::new(group, SAFE, 0);
-        write.next(&view);
-        let invalid = RequestError::Invalid {
-            reason: "key is empty".into(),
-        };
-        assert_eq!(
-            write.after(&view, NodeId(1), rejected(invalid.clone()), EARLY),
-            Next::Fail(invalid)
-        );
-    }
-
-    #[test]
-    fn an_older_map_or_epoch_never_replaces_a_newer_one() {
-        let (table, group) = table();
-        let newer = Primary {
-            node: NodeId(3),
-            epoch: Epoch(5),
-        };
-        table.set_primary(group, newer);
-        table.set_primary(
-            group,
-            Primary {
-                node: NodeId(1),
-                epoch: Epoch(4),
-            },
-        );
-        assert_eq!(table.view().primary(group), Some(newer));
-        let older = ClusterMap::new(ClusterId::new("test").unwrap());
-        table.set_map(Arc::new(older));
-        assert_eq!(table.view().map.version(), MapVersion(1));
-    }
-
-    #[test]
-    fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
-        let (view, group) = led_by(1);
-        let mut attempts = Attempts::new(group, RequestKind::ReadAtPrimary(Level::Linearizable), 0);
-        let compacted = |kept_after| RequestError::Compacted {
-            group,
-            after: LogPosition::default(),
-            kept_after: Index(kept_after),
-        };
-        let rejected = |kept_after| AttemptError::Rejected(compacted(kept_after));
-        assert_eq!(attempts.next(&view), Next::Send(NodeId(1)));
-        let Next::Send(second) = attempts.after(&view, NodeId(1), rejected(9), EARLY) else {
-            panic!("the request must try another replica")
-        };
-        let unreachable = AttemptError::NotSent("connection refused".into());
-        let Next::Send(third) = attempts.after(&view, second, unreachable, EARLY) else {
-            panic!("the request must try another replica")
-        };
-        assert!(third != second && third != NodeId(1));
-        assert_eq!(
-            attempts.after(&view, third, rejected(7), EARLY),
-            Next::Fail(compacted(7))
-        );
-    }
-}
+mod tests;

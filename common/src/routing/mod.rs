@@ -10,8 +10,8 @@
 //! - [`GroupClient`] - calls a group without knowing its primary. [`StreamedGroupClient`] implements it.
 //! - [`follow()`] - updates the view from the metadata store.
 //! - [`ClusterClock`] - shows the groups' replicated time. Use it for timestamps that groups will check.
-//!
-//! Not implemented: moving slots between groups. The cluster map alone determines a key's group.
+//! - [`has_moved`] - detects that a request's slot now belongs to another group. The request then ends with
+//!   `WrongGroup`, and its caller sends it to the new owner.
 
 mod attempts;
 mod backends;
@@ -19,6 +19,7 @@ mod cluster_clock;
 mod follow;
 mod group_client;
 mod in_flight;
+mod moved;
 mod request;
 mod streamed;
 mod view;
@@ -29,6 +30,7 @@ pub use cluster_clock::ClusterClock;
 pub use follow::follow;
 pub use group_client::{GroupCall, GroupClient, ResponseCallback};
 pub use in_flight::{InFlightRequest, RequestOwner};
+pub use moved::{has_moved, home_slot};
 pub use request::{ReadConsistency, RoutedRequestRef, understood};
 pub use streamed::StreamedGroupClient;
 pub use view::{Primary, RoutingTable, RoutingView};

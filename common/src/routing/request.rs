@@ -1,11 +1,11 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
 
 use super::backends::{Attempt, Backends, Outcome};
-use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable};
+use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, has_moved};
 use crate::wire::shard::Reply;
 use fulcrum_types::{
     Answered, GroupId, GroupRequest, Level, LogPosition, MapVersion, NodeId, Operation, Participant, Query,
-    ReadRequest, RequestError, SessionToken, TraceContext,
+    ReadRequest, RequestError, SessionToken, SlotSet, TraceContext,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -32,7 +32,19 @@ impl ReadConsistency {
             level: self.level,
             acceptable: self.acceptable.clone(),
             seen: self.seen(group),
+            slots: None,
             query,
+        })
+    }
+
+    /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
+    #[must_use]
+    pub fn request_of_slots(&self, group: GroupId, slots: SlotSet, query: Query) -> Operation {
+        Operation::Read(ReadRequest {
+            acceptable: self.acceptable.clone(),
+            seen: self.seen(group),
+            slots: Some(Box::new(slots)),
+            ..ReadRequest::new(self.level, query)
         })
     }
 
@@ -75,7 +87,9 @@ impl<'a> RoutedRequestRef<'a> {
     pub fn attempt(&self, map_version: MapVersion, now: Instant) -> Attempt<'a> {
         let left = self.until.saturating_duration_since(now);
         let repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
-        let deadline = if repeatable { left.min(ATTEMPT_TIMEOUT) } else { left };
+        // A step of a move can be large, and repeating it would only add load.
+        let is_limited = repeatable && !matches!(self.operation, Operation::Move(_));
+        let deadline = if is_limited { left.min(ATTEMPT_TIMEOUT) } else { left };
         let request = GroupRequest {
             keyspace: self.to.keyspace,
             group: self.to.group,
@@ -95,7 +109,8 @@ impl<'a> RoutedRequestRef<'a> {
     /// reaches its deadline.
     ///
     /// # Errors
-    /// The request failed with an error that is not retried, or its deadline passed.
+    /// The request failed with an error that is not retried, or its deadline passed. `WrongGroup` means that the
+    /// request [has moved](has_moved). An earlier attempt may then have been applied: check [`Attempts::is_in_doubt`].
     pub async fn run(
         &self,
         table: &RoutingTable,
@@ -104,7 +119,13 @@ impl<'a> RoutedRequestRef<'a> {
         mut next: Next,
         started: Instant,
     ) -> Result<Reply, RequestError> {
+        let mut changes = table.changes();
         loop {
+            // Do this before the view is read, so that every later change ends the next pause.
+            changes.mark_unchanged();
+            if !matches!(next, Next::Fail(_)) {
+                self.check_owner(table)?;
+            }
             next = match next {
                 Next::Send(_) if Instant::now() >= self.until => return Err(attempts.out_of_time()),
                 Next::Send(node) => match self.send(table, backends, node).await {
@@ -116,12 +137,21 @@ impl<'a> RoutedRequestRef<'a> {
                 },
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
-                    table.wait(pause).await;
+                    let _ = tokio::time::timeout(pause, changes.changed()).await;
                     attempts.next(&table.view())
                 }
                 Next::Fail(error) => return Err(error),
             };
         }
+    }
+
+    fn check_owner(&self, table: &RoutingTable) -> Result<(), RequestError> {
+        let map = &table.view().map;
+        if has_moved(map, self.to, self.operation) {
+            let map_version = map.version();
+            return Err(RequestError::WrongGroup { map_version });
+        }
+        Ok(())
     }
 
     async fn send(&self, table: &RoutingTable, backends: &Backends, node: NodeId) -> Outcome {

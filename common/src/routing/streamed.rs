@@ -3,13 +3,11 @@
 use super::request::understood;
 use super::{
     Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
-    RoutedRequestRef, RoutingTable,
+    RoutedRequestRef, RoutingTable, home_slot,
 };
 use crate::wire::shard::Reply;
 use async_trait::async_trait;
-use fulcrum_types::{
-    Answered, CutOperation, Level, NodeId, Operation, Participant, RequestError, TransactionOperation,
-};
+use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,45 +31,63 @@ impl StreamedGroupClient {
             rotation: AtomicU64::new(0),
         }
     }
+
+    /// Runs a call. A call that asks for a decision by slot follows that slot to its new owner.
+    async fn call(&self, mut call: GroupCall) -> Result<Answered, RequestError> {
+        let started = Instant::now();
+        let mut in_doubt = false;
+        loop {
+            let request = RoutedRequestRef {
+                to: call.to,
+                operation: &call.operation,
+                kind: RequestKind::of(&call.operation),
+                until: started + call.deadline,
+                passthrough: false,
+                trace: call.trace,
+            };
+            let mut attempts = self.attempts(&call).of_doubt(in_doubt);
+            let first = attempts.next(&self.table.view());
+            let reply = request.run(&self.table, &self.backends, &mut attempts, first, started);
+            let result = reply.await;
+            let has_moved = matches!(result, Err(RequestError::WrongGroup { .. }));
+            match has_moved.then(|| self.new_home(&call)).flatten() {
+                Some(home) => (call.to, in_doubt) = (home, attempts.is_in_doubt()),
+                None => return conclude(result, &attempts),
+            }
+        }
+    }
+
+    /// Returns the owner of the call's home slot, if the call was sent to another group.
+    fn new_home(&self, call: &GroupCall) -> Option<Participant> {
+        let slot = home_slot(&call.operation)?;
+        let group = self.table.view().map.keyspace(call.to.keyspace)?.slots.group_of(slot);
+        (group != call.to.group).then_some(Participant { group, ..call.to })
+    }
+
+    fn attempts(&self, call: &GroupCall) -> Attempts {
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        Attempts::for_operation(call.to.group, &call.operation, rotation)
+    }
 }
 
-/// Returns which replicas can serve an operation and whether it can be repeated.
-fn kind(operation: &Operation) -> RequestKind {
-    match operation {
-        Operation::Read(read) => RequestKind::of_read(read.level, read.seen),
-        Operation::Outcome(_) => RequestKind::ReadAtPrimary(Level::Linearizable),
-        Operation::Write(requests) => RequestKind::Write {
-            idempotent: requests.iter().all(|request| request.idempotency.is_some()),
-        },
-        // Any replica may report a decision. A replica that does not know the decision redirects to the primary.
-        Operation::Transaction(TransactionOperation::LookUp(_)) => RequestKind::Read(Level::Eventual),
-        Operation::Transaction(step) if step.is_read() => RequestKind::ReadAtPrimary(Level::Linearizable),
-        Operation::Cut(CutOperation::Step(_)) => RequestKind::Write { idempotent: true },
-        // Only replicas that keep a pinned snapshot of the cut can serve these operations. Other replicas redirect the
-        // request.
-        Operation::Cut(CutOperation::Read { .. } | CutOperation::LookUp { .. }) => RequestKind::Read(Level::Eventual),
-        // The group detects duplicates by the transaction's id.
-        Operation::Transaction(_) => RequestKind::Write { idempotent: true },
+/// Returns the result of a call. `WrongGroup` states that nothing was applied, so it cannot follow a lost attempt.
+fn conclude(result: Result<Reply, RequestError>, attempts: &Attempts) -> Result<Answered, RequestError> {
+    match result {
+        Err(error @ RequestError::WrongGroup { .. }) => Err(attempts.finally(error)),
+        result => understood(result?),
     }
 }
 
 #[async_trait]
 impl GroupClient for StreamedGroupClient {
     async fn ask(&self, to: Participant, operation: Operation, deadline: Duration) -> Result<Answered, RequestError> {
-        let started = Instant::now();
-        let request = RoutedRequestRef {
+        let call = GroupCall {
             to,
-            operation: &operation,
-            kind: kind(&operation),
-            until: started + deadline,
-            passthrough: false,
+            operation,
+            deadline,
             trace: None,
         };
-        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        let mut attempts = Attempts::new(to.group, request.kind, rotation);
-        let first = attempts.next(&self.table.view());
-        let reply = request.run(&self.table, &self.backends, &mut attempts, first, started);
-        understood(reply.await?)
+        self.call(call).await
     }
 
     fn submit(self: Arc<Self>, to: Participant, operation: Operation, deadline: Duration, callback: ResponseCallback) {
@@ -85,10 +101,13 @@ impl GroupClient for StreamedGroupClient {
     }
 
     fn submit_traced(self: Arc<Self>, request: GroupCall, callback: ResponseCallback) {
+        if home_slot(&request.operation).is_some() {
+            tokio::spawn(async move { callback(self.call(request).await) });
+            return;
+        }
         let started = Instant::now();
-        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-        let kind = kind(&request.operation);
-        let attempts = Attempts::new(request.to.group, kind, rotation);
+        let kind = RequestKind::of(&request.operation);
+        let attempts = self.attempts(&request);
         let call = CallInFlight {
             groups: self.clone(),
             kind,
@@ -125,15 +144,15 @@ impl RequestOwner for CallInFlight {
         (&self.groups.table, &self.groups.backends)
     }
 
-    fn complete(self, result: Result<Reply, RequestError>, _: &Attempts, _: NodeId, _: Duration) {
-        (self.callback)(result.and_then(understood));
+    fn complete(self, result: Result<Reply, RequestError>, attempts: &Attempts, _: NodeId, _: Duration) {
+        (self.callback)(conclude(result, attempts));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{AbortCause, Decide, TransactionId};
+    use fulcrum_types::{AbortCause, Decide, Level, TransactionId, TransactionOperation};
 
     #[test]
     fn recorded_steps_go_to_the_primary_and_can_be_repeated() {
@@ -142,8 +161,9 @@ mod tests {
             id,
             fingerprint: None,
             cause: AbortCause::Operator,
+            home_slot: None,
         });
-        let of = |step| kind(&Operation::Transaction(step));
+        let of = |step| RequestKind::of(&Operation::Transaction(step));
         assert_eq!(of(decide), RequestKind::Write { idempotent: true });
         let list = TransactionOperation::List { limit: 1 };
         assert_eq!(of(list), RequestKind::ReadAtPrimary(Level::Linearizable));

@@ -1,9 +1,9 @@
 //! Wire conversions of requests that become log entries. Such requests are sent as encoded state machine commands.
 
 use super::{Malformed, internal, types};
-use crate::record::command::{Command, encode_writes};
+use crate::record::command::{Command, encode_move, encode_writes};
 use bytes::Bytes;
-use fulcrum_types::{CutOperation, Index, LogPosition, Operation, TransactionOperation, WriteRequest};
+use fulcrum_types::{CutOperation, Index, LogPosition, MoveOperation, Operation, TransactionOperation, WriteRequest};
 
 /// Encodes a command for one request. `seen` is the newest log position that the request's session has observed.
 pub(super) fn command_to_wire(seen: Option<LogPosition>, command: &Command) -> internal::request::Operation {
@@ -13,6 +13,11 @@ pub(super) fn command_to_wire(seen: Option<LogPosition>, command: &Command) -> i
 /// Encodes write requests as one command.
 pub(super) fn writes_to_wire(requests: &[WriteRequest]) -> internal::request::Operation {
     with_positions(encode_writes(requests), requests.iter().map(|request| request.seen))
+}
+
+/// Encodes a request of a slot move.
+pub(super) fn move_to_wire(operation: &MoveOperation) -> internal::request::Operation {
+    with_positions(encode_move(operation), [])
 }
 
 fn with_positions(encoded: Bytes, seen: impl IntoIterator<Item = Option<LogPosition>>) -> internal::request::Operation {
@@ -43,6 +48,7 @@ pub(super) fn command_from_wire(wire: internal::Command) -> Result<Operation, Ma
             return Ok(Operation::Write(requests));
         }
         Command::Cut(step) => return Ok(Operation::Cut(CutOperation::Step(step))),
+        Command::Move(operation) => return Ok(Operation::Move(operation)),
         Command::Transact { mut request, .. } => {
             request.seen = seen();
             T::Transact(request)

@@ -92,6 +92,7 @@ fn page_to_wire(page: CutPage) -> a::Page {
         becomes: intent.becomes.map(Into::into),
     });
     a::Page {
+        slots: super::shard::slots_to_wire(page.slots.as_deref()),
         rows: rows.collect(),
         intents: intents.collect(),
         next: page.next,
@@ -145,6 +146,7 @@ fn page_from_wire(wire: a::Page) -> Result<CutPage, Malformed> {
         rows: wire.rows.into_iter().map(row).collect::<Result<_, Malformed>>()?,
         intents: wire.intents.into_iter().map(intent).collect::<Result<_, Malformed>>()?,
         next: wire.next,
+        slots: super::shard::slots_from_wire(&wire.slots)?,
     })
 }
 
@@ -224,6 +226,7 @@ mod tests {
             becomes,
         };
         let page = CutPage {
+            slots: Some(Box::new(fulcrum_types::SlotSet::ALL)),
             rows: vec![("a".into(), value.clone())],
             intents: vec![intent(Some(value)), intent(None)],
             next: Some("".into()),

@@ -2,10 +2,10 @@
 
 use super::types::{fsync, millis, mode};
 use super::{Malformed, v1};
-use crate::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, Timing};
+use crate::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, Scale, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use crate::routing::{Primary, RoutingView};
-use fulcrum_types::{Epoch, GroupId, KeyspaceId, MapVersion, NodeId};
+use fulcrum_types::{Epoch, GroupId, KeyspaceId, MapVersion, MoveId, NodeId, SlotMove};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,6 +92,19 @@ impl From<v1::KeyspaceSpec> for KeyspaceSpec {
     }
 }
 
+impl From<&Scale> for v1::Scale {
+    fn from(scale: &Scale) -> Self {
+        Self {
+            id: scale.first_move.0,
+            from_groups: scale.from_groups,
+            to_groups: scale.to_groups,
+            slots: scale.slots,
+            slots_moved: scale.slots_moved,
+            cancelled: scale.cancelled,
+        }
+    }
+}
+
 /// Converts a keyspace for operators.
 #[must_use]
 pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcrum_types::GroupId>) -> v1::Keyspace {
@@ -102,6 +115,12 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, groups: impl Iterator<Item = fulcru
         groups: groups.map(|group| group.0).collect(),
         dropping: keyspace.dropping,
         becoming: keyspace.alteration.becoming.as_ref().map(Into::into),
+        scaling: keyspace
+            .scaling
+            .running()
+            .filter(|_| !keyspace.dropping)
+            .map(Into::into),
+        retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
     }
 }
 
@@ -123,6 +142,11 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
         slots: (0..fulcrum_types::SLOTS)
             .map(|slot| keyspace.slots.group_of(fulcrum_types::Slot(slot)).0)
             .collect(),
+        moving: keyspace.scaling.current.as_ref().map(|record| m::Move {
+            id: record.id.0,
+            from: record.from.0,
+            to: record.to.0,
+        }),
     });
     let groups = map.groups().iter().map(|(id, group)| {
         let primary = view.primary(*id);
@@ -144,7 +168,7 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
 }
 
 /// Converts a routing view from the wire. Use the result only for routing, because its cluster map lacks the counters
-/// that assign new keyspace and group ids.
+/// that assign new keyspace and group ids. Of a scale, it has only the id and the groups of the move in progress.
 ///
 /// # Errors
 /// Names the missing or invalid field. Also fails if a slot refers to a group that the map does not contain.
@@ -187,6 +211,12 @@ pub fn view_from_wire(wire: v1::ClusterMap) -> Result<RoutingView, Malformed> {
 fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malformed> {
     let options = wire.options.ok_or_else(|| Malformed::missing("keyspace.options"))?;
     let slots = SlotTable::new(wire.slots.into_iter().map(GroupId).collect());
+    let current = wire.moving.map(|moving| SlotMove {
+        id: MoveId(moving.id),
+        from: GroupId(moving.from),
+        to: GroupId(moving.to),
+        ..SlotMove::default()
+    });
     Ok(Keyspace {
         id: KeyspaceId(wire.id),
         name: wire.name,
@@ -194,6 +224,10 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         slots: slots.ok_or_else(|| Malformed("keyspace.slots must contain one group for each slot".into()))?,
         dropping: false,
         alteration: Default::default(),
+        scaling: Scaling {
+            current,
+            ..Scaling::default()
+        },
     })
 }
 
@@ -226,6 +260,22 @@ mod tests {
         assert_eq!(got.map.keyspaces(), sent.map.keyspaces());
         assert_eq!(got.primary(GroupId(1)), sent.primary(GroupId(1)));
         assert_eq!(got.primary(GroupId(2)), None);
+    }
+
+    #[test]
+    fn a_client_learns_of_the_move_in_progress() {
+        let mut map = ClusterMap::clone(&view().map);
+        let request = crate::map::ScaleRequest {
+            groups: 9,
+            ..Default::default()
+        };
+        map.begin_scale(KeyspaceId(1), &request).unwrap();
+        let got = view_from_wire(view_to_wire(&RoutingView::new(Arc::new(map)))).unwrap();
+        let current = got.map.keyspace(KeyspaceId(1)).unwrap().scaling.current.as_ref();
+        assert_eq!(
+            current.map(|record| (record.id, record.to)),
+            Some((MoveId(1), GroupId(9)))
+        );
     }
 
     #[test]

@@ -32,6 +32,7 @@ pub mod status;
 pub mod steps;
 pub mod timeout;
 pub mod trace;
+mod traffic;
 pub mod transacting;
 pub mod transactions;
 pub mod types;

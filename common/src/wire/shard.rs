@@ -1,12 +1,14 @@
 //! Conversions of requests and responses between routers and shard-nodes.
 
 use super::batch::BatchBuilder;
-use super::command::{command_from_wire, writes_to_wire};
+use super::command::{command_from_wire, move_to_wire, writes_to_wire};
 use super::{Malformed, cut, internal, status, steps, v1, watch};
+use crate::record::slot_move::{get_answer, put_answer};
+use crate::record::{decode_with, encode_with};
 use bytes::Bytes;
 use fulcrum_types::{
     Answer, Answered, GroupId, GroupRequest, KeyspaceId, MapVersion, Operation, Participant, Query, ReadRequest,
-    RecordedOutcome, RequestError, TraceContext, WriteOutcome,
+    RecordedOutcome, RequestError, SLOTS, Slot, SlotSet, TraceContext, WriteOutcome,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +63,11 @@ fn operation_to_wire(request: &GroupRequest<&Operation>) -> internal::request::O
             ..read_without_query(read)
         }),
         Operation::Write(requests) => writes_to_wire(requests),
-        Operation::Outcome(key) => Op::Outcome((*key).into()),
+        Operation::Outcome { key, slot } => Op::Outcome(internal::OutcomeQuery {
+            key: Some((*key).into()),
+            slot: slot.0.into(),
+        }),
+        Operation::Move(operation) => move_to_wire(operation),
         Operation::Transaction(step) => {
             let at = Participant::new(request.keyspace, request.group);
             steps::step_to_wire(at, step.clone())
@@ -75,8 +81,27 @@ fn read_without_query(read: &ReadRequest) -> internal::Read {
         level: Some(read.level.into()),
         acceptable: read.acceptable.iter().copied().map(Into::into).collect(),
         seen: read.seen.map(Into::into),
+        slots: slots_to_wire(read.slots.as_deref()),
         query: None,
     }
+}
+
+/// Encodes an optional set of slots. `None` becomes an empty string.
+pub(super) fn slots_to_wire(slots: Option<&SlotSet>) -> Bytes {
+    slots.map_or(Bytes::new(), |slots| Bytes::copy_from_slice(slots.as_bytes()))
+}
+
+pub(super) fn slots_from_wire(wire: &[u8]) -> Result<Option<Box<SlotSet>>, Malformed> {
+    if wire.is_empty() {
+        return Ok(None);
+    }
+    let wrong = || Malformed(format!("a set of slots has {} bytes, not 128", wire.len()));
+    Ok(Some(Box::new(SlotSet::from_bytes(wire).ok_or_else(wrong)?)))
+}
+
+pub(super) fn slot_from_wire(wire: u32) -> Result<Slot, Malformed> {
+    let slot = u16::try_from(wire).ok().filter(|slot| *slot < SLOTS).map(Slot);
+    slot.ok_or_else(|| Malformed(format!("slot {wire} is out of range; use 0 to {}", SLOTS - 1)))
 }
 
 fn query_to_wire(query: &Query) -> internal::read::Query {
@@ -123,7 +148,10 @@ pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malfor
     let operation = match wire.operation.ok_or_else(|| Malformed::missing("request.operation"))? {
         Op::Read(read) => Operation::Read(read_from_wire(read)?),
         Op::Command(command) => command_from_wire(command)?,
-        Op::Outcome(key) => Operation::Outcome(key.try_into()?),
+        Op::Outcome(query) => Operation::Outcome {
+            key: query.key.ok_or_else(|| Malformed::missing("outcome.key"))?.try_into()?,
+            slot: slot_from_wire(query.slot)?,
+        },
         Op::Transaction(step) => Operation::Transaction((*step).try_into()?),
         Op::Cut(cut) => Operation::Cut((*cut).try_into()?),
     };
@@ -163,6 +191,7 @@ fn read_from_wire(wire: internal::Read) -> Result<ReadRequest, Malformed> {
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,
         seen: wire.seen.map(Into::into),
+        slots: slots_from_wire(&wire.slots)?,
         query,
     })
 }
@@ -206,13 +235,22 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
                 .collect(),
             complete,
         }),
-        Answer::Changes { changes, reached, time } => {
-            R::Changes(Box::new(watch::changes_to_wire(changes, reached, time)))
-        }
+        Answer::Changes {
+            changes,
+            reached,
+            time,
+            ownership,
+        } => R::Changes(Box::new(watch::changes_to_wire(
+            changes,
+            reached,
+            time,
+            ownership.as_deref(),
+        ))),
         Answer::Written(results) => R::Written(write_results_to_wire(results)),
         Answer::Outcome(recorded) => R::Recorded(recorded_to_wire(recorded)),
         Answer::Transaction(answer) => R::Transaction(Box::new(steps::answer_to_wire(group, answer))),
         Answer::Cut(answer) => R::Cut(Box::new(answer.into())),
+        Answer::Move(answer) => R::SlotMove(encode_with(|buffer| put_answer(buffer, &answer))),
     }
 }
 
@@ -389,6 +427,10 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
         R::Recorded(recorded) => Answer::Outcome(recorded_from_wire(recorded)?),
         R::Transaction(answer) => Answer::Transaction(steps::answer_from_wire(*answer)?),
         R::Cut(answer) => Answer::Cut((*answer).try_into()?),
+        R::SlotMove(encoded) => {
+            let answer = decode_with(encoded, get_answer).map_err(|error| Malformed(format!("slot_move: {error}")))?;
+            Answer::Move(Box::new(answer))
+        }
     };
     let receipt = wire.receipt.ok_or_else(|| Malformed::missing("response.receipt"))?;
     let receipt = (*receipt).try_into()?;
@@ -455,6 +497,7 @@ pub(super) mod tests {
                         level: Level::Linearizable,
                         acceptable: acceptable.clone(),
                         seen,
+                        slots: seen.map(|_| Box::new(SlotSet::ALL)),
                         query,
                     }),
                 };

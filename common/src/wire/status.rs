@@ -32,6 +32,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::NotEnoughReplicas { .. }
         | RequestError::NoMajority { .. }
         | RequestError::PausedForBackup
+        | RequestError::SlotMoving
         | RequestError::Stopped { .. }
         | RequestError::NoDataLeft
         | RequestError::ReceiptViolated { .. }
@@ -208,6 +209,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             _ => by_action(error),
         },
         "LOCKED" => RequestError::Locked { by: id() },
+        "SLOT_MOVING" => RequestError::SlotMoving,
         "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
         "BACKUP_CUT_EXPIRED" => RequestError::BackupCutExpired {
             group: GroupId(error.group),
@@ -342,6 +344,7 @@ mod tests {
             },
             RequestError::Locked { by: id },
             RequestError::PausedForBackup,
+            RequestError::SlotMoving,
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::BackupCutExpired { group: GroupId(4) },
             RequestError::TooManyBackups {

@@ -124,6 +124,10 @@ pub(super) fn step_to_wire(at: Participant, step: TransactionOperation) -> inter
             ids: ids.into_iter().map(Into::into).collect(),
         }),
         T::LookUp(id) => s::Step::LookUp(id.into()),
+        T::LookUpBySlot { id, home_slot } => s::Step::LookUpBySlot(s::LookUpBySlot {
+            id: Some(id.into()),
+            home_slot: home_slot.0.into(),
+        }),
         T::Read {
             begun_at_ms,
             seen,
@@ -149,6 +153,10 @@ impl TryFrom<internal::TransactionStep> for TransactionOperation {
         Ok(match wire.step.ok_or_else(|| Malformed::missing("transaction.step"))? {
             s::Step::Heartbeat(heartbeat) => T::Heartbeat(heartbeat.ids.into_iter().map(Into::into).collect()),
             s::Step::LookUp(id) => T::LookUp(id.into()),
+            s::Step::LookUpBySlot(query) => T::LookUpBySlot {
+                id: id(query.id)?,
+                home_slot: super::shard::slot_from_wire(query.home_slot)?,
+            },
             s::Step::Read(read) => T::Read {
                 begun_at_ms: read.begun_at_ms,
                 seen: read.seen.map(Into::into),
@@ -377,6 +385,7 @@ mod tests {
                 id: an_id(7),
                 fingerprint,
                 cause: an_abort(),
+                home_slot: None,
             })
         };
         let abort = |of| Verdict::Abort {

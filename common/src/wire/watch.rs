@@ -2,36 +2,49 @@
 
 use super::types::millis;
 use super::{Malformed, internal, v1};
+use crate::record::slot_move::{get_ownership_change, put_ownership_change};
+use crate::record::{decode_with, encode_with};
 use fulcrum_types::{
-    Answer, Change, ChangeKind, ChangesQuery, Cursor, GroupId, MapVersion, ReplicatedTime, Selection, Version,
-    WatchPosition, WatchToken,
+    Answer, Change, ChangeKind, ChangesQuery, Cursor, GroupId, MapVersion, ReplicatedTime, Selection, Slot, SlotSet,
+    Version, WatchPosition, WatchToken,
 };
 use std::time::Duration;
 
 impl From<WatchPosition> for v1::WatchPosition {
     fn from(position: WatchPosition) -> Self {
+        let loading = position.loading.keys().next().cloned();
+        let named = position.loading.into_iter().filter(|(_, slots)| !slots.is_empty());
+        let loading_slots = named.map(|(through, slots)| v1::watch_position::LoadingSlots {
+            through,
+            slots: slots.as_bytes().to_vec().into(),
+        });
         Self {
             position: Some(position.cursor.position.into()),
             part: position.cursor.part,
-            loading: position.loading,
+            loading,
+            loading_slots: loading_slots.collect(),
         }
     }
 }
 
 impl From<v1::WatchPosition> for WatchPosition {
     fn from(wire: v1::WatchPosition) -> Self {
-        Self {
-            cursor: Cursor {
-                position: wire.position.map(Into::into).unwrap_or_default(),
-                part: wire.part,
-            },
-            loading: wire.loading,
+        let mut position = Self::at(Cursor {
+            position: wire.position.map(Into::into).unwrap_or_default(),
+            part: wire.part,
+        });
+        for loading in wire.loading_slots {
+            position.add_loading(loading.through, SlotSet::from_bytes(&loading.slots).unwrap_or_default());
         }
+        if let (Some(through), true) = (wire.loading, position.loading.is_empty()) {
+            position.add_loading(through, SlotSet::EMPTY);
+        }
+        position
     }
 }
 
 fn cursor_to_wire(cursor: Cursor) -> v1::WatchPosition {
-    WatchPosition { cursor, loading: None }.into()
+    WatchPosition::at(cursor).into()
 }
 
 fn cursor_from_wire(wire: v1::WatchPosition) -> Cursor {
@@ -44,6 +57,7 @@ impl From<WatchToken> for v1::WatchToken {
         Self {
             map_version: token.map_version.0,
             groups: groups.map(|(group, position)| (group.0, position.into())).collect(),
+            slot: token.slot.map(|slot| slot.0.into()),
         }
     }
 }
@@ -56,6 +70,7 @@ impl From<v1::WatchToken> for WatchToken {
             groups: groups
                 .map(|(group, position)| (GroupId(group), position.into()))
                 .collect(),
+            slot: wire.slot.map(|slot| Slot(u16::try_from(slot).unwrap_or(u16::MAX))),
         }
     }
 }
@@ -135,17 +150,28 @@ pub(super) fn query_from_wire(wire: internal::read::Changes) -> ChangesQuery {
     }
 }
 
-pub(super) fn changes_to_wire(changes: Vec<Change>, reached: Cursor, time: ReplicatedTime) -> internal::Changes {
+pub(super) fn changes_to_wire(
+    changes: Vec<Change>,
+    reached: Cursor,
+    time: ReplicatedTime,
+    ownership: Option<&fulcrum_types::OwnershipChange>,
+) -> internal::Changes {
     internal::Changes {
         changes: changes.into_iter().map(Into::into).collect(),
         reached: Some(cursor_to_wire(reached)),
         time_ms: time.0,
+        ownership: ownership.map(|change| encode_with(|buffer| put_ownership_change(buffer, change))),
     }
 }
 
 pub(super) fn changes_from_wire(wire: internal::Changes) -> Result<Answer, Malformed> {
     let reached = wire.reached.ok_or_else(|| Malformed::missing("changes.reached"))?;
+    let ownership = wire.ownership.map(|encoded| decode_with(encoded, get_ownership_change));
+    let ownership = ownership
+        .transpose()
+        .map_err(|error| Malformed(format!("changes.ownership: {error}")))?;
     Ok(Answer::Changes {
+        ownership: ownership.map(Box::new),
         changes: wire
             .changes
             .into_iter()
@@ -199,12 +225,17 @@ mod tests {
                     position: position(7),
                     part: Some(2),
                 },
-                loading: Some(Bytes::new()),
+                loading: [(Bytes::new(), SlotSet::EMPTY)].into(),
+            },
+            WatchPosition {
+                cursor: Cursor::within(position(8)),
+                loading: [(Bytes::from_static(b"k"), SlotSet::ALL)].into(),
             },
         ];
         let token = WatchToken {
             map_version: MapVersion(5),
             groups: (1..).map(GroupId).zip(positions).collect(),
+            slot: Some(Slot(0)),
         };
         assert_eq!(WatchToken::from(v1::WatchToken::from(token.clone())), token);
     }
@@ -239,6 +270,7 @@ mod tests {
                 changes: changes(),
                 reached: Cursor::behind(position(8)),
                 time: ReplicatedTime(100),
+                ownership: None,
             },
             receipt: Receipt {
                 mode: Mode::Sync,

@@ -10,6 +10,7 @@
 
 use crate::entry::LogPosition;
 use crate::operation::Versioned;
+use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{Fingerprint, Participant, TransactionId};
 use bytes::Bytes;
@@ -145,6 +146,8 @@ pub struct CutPage {
     pub intents: Vec<CutIntent>,
     /// Start key of the next page. `None` on the last page.
     pub next: Option<Bytes>,
+    /// The slots that the snapshot holds. `None` if the group had not taken part in a slot move before the cut.
+    pub slots: Option<Box<SlotSet>>,
 }
 
 /// An intent in a pinned snapshot. The home group's snapshot decides whether it was committed.

@@ -36,6 +36,8 @@ pub enum RequestError {
         /// Version of the cluster map that the node used.
         map_version: MapVersion,
     },
+    /// A slot of the request is moving to another group, and neither group serves it at the moment. Nothing was applied.
+    SlotMoving,
     /// The request needs the primary, and this replica is not the primary.
     NotPrimary {
         /// The last known primary.
@@ -205,6 +207,7 @@ impl RequestError {
             | RequestError::DeadlineExceeded
             | RequestError::Locked { .. }
             | RequestError::PausedForBackup
+            | RequestError::SlotMoving
             | RequestError::Stopped { .. }
             | RequestError::ReceiptViolated { .. }
             | RequestError::Unreachable { .. } => ErrorAction::Retry,
@@ -232,6 +235,7 @@ impl RequestError {
     pub const fn code(&self) -> &'static str {
         match self {
             RequestError::WrongGroup { .. } => "WRONG_GROUP",
+            RequestError::SlotMoving => "SLOT_MOVING",
             RequestError::NotPrimary { .. } => "NOT_PRIMARY",
             RequestError::CannotServe { .. } => "CANNOT_SERVE",
             RequestError::NotReady => "NOT_READY",
@@ -308,6 +312,7 @@ impl fmt::Display for Cause<'_> {
                     None => Ok(()),
                 }
             }
+            RequestError::SlotMoving => f.write_str("the key's slot is moving to another group"),
             RequestError::NotReady => f.write_str("the new primary is not ready yet"),
             RequestError::Fenced => {
                 f.write_str("the primary's lease expired, and the in-sync replicas did not confirm its role in time")
@@ -391,6 +396,7 @@ impl fmt::Display for RequestError {
             }
             RequestError::WrongGroup { .. } => "the request was not applied; refresh the cluster map and retry",
             RequestError::NotPrimary { .. } => "the request was not applied; if retries fail, see `fulcrum status`",
+            RequestError::SlotMoving => "the request was not applied; retry (see `fulcrum move list` if retries fail)",
             RequestError::CannotServe { .. } => "retry at the primary or allow a weaker level",
             RequestError::NotReady | RequestError::Fenced => {
                 "the request was not applied; retry (see `fulcrum status` if retries fail)"

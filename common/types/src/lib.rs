@@ -9,9 +9,11 @@
 //! - [`entry`] - entries of a group's log.
 //! - [`certificate`] - which former primary must report the losses of a failover.
 //! - [`data_size`] - amount of data in a replica.
+//! - [`traffic`] - request rates and hot slots.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
 //! - [`receipt`] and [`session`]: the proof in a response, and the token that a client carries.
 //! - [`watch`] - watch requests and their responses.
+//! - [`slots`] and [`slot_move`]: sets of slots, and how they move between groups.
 //! - [`transaction_request`] - transactions as clients see them, without groups.
 
 pub mod ids;
@@ -28,7 +30,10 @@ pub mod operation;
 pub mod receipt;
 pub mod right;
 pub mod session;
+pub mod slot_move;
+pub mod slots;
 pub mod trace;
+pub mod traffic;
 pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
@@ -48,8 +53,14 @@ pub use operation::{
 pub use receipt::{Receipt, Role, StalenessBasis};
 pub use right::Right;
 pub use session::SessionToken;
+pub use slot_move::{
+    Adoption, MoveAnswer, MoveAssignment, MoveChange, MoveOperation, MovePage, MoveRequest, MoveState, MoveStep,
+    OwnershipChange, Pull, Seal, SlotMove,
+};
+pub use slots::SlotSet;
 pub use time::{Mono, Now, ReplicatedTime};
 pub use trace::TraceContext;
+pub use traffic::{Rate, Traffic};
 pub use transaction::{
     AbortCause, CommittedPart, Decide, Decision, Fingerprint, IntentSeen, KeyCondition, KeyWrite, Observations,
     Observed, Part, Participant, Pending, PrepareRequest, Priority, ReadCheck, Resolution, Resolved, Transact,
@@ -60,4 +71,4 @@ pub use transaction_request::{
     Checked, CommitOutcome, CommitRequest, Committed, InDoubt, InKeyspace, ListInDoubt, NamedKey, OutcomeRequest,
     OutcomeResponse, ResolveRequest, TransactionOutcome, TransactionRead, TransactionValues,
 };
-pub use watch::{Change, ChangeKind, Cursor, NotAToken, Selection, WatchPosition, WatchToken};
+pub use watch::{Change, ChangeKind, Cursor, NotAToken, Selection, WatchFrontier, WatchPosition, WatchToken};

@@ -3,16 +3,19 @@
 use crate::cut::{CutAnswer, CutOperation};
 use crate::entry::LogPosition;
 use crate::error::RequestError;
-use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence};
+use crate::ids::{ClientId, GroupId, KeyspaceId, MapVersion, Sequence, Slot};
 use crate::mode::Level;
 use crate::receipt::Receipt;
+use crate::slot_move::{MoveAnswer, MoveOperation, OwnershipChange};
+use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use crate::transaction::{TransactionAnswer, TransactionOperation};
 use crate::watch::{Change, Cursor, Selection};
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Version of a key: the index of the log entry that wrote it. Increases with every write of the key and never recurs.
+/// Version of a key. It increases with every write of the key and never recurs. It is the index of the log entry that
+/// wrote the key, plus the group's version base. The base is 0 until the group adopts slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version(pub u64);
 
@@ -165,6 +168,11 @@ pub struct ReadRequest {
     /// waits until it has reached this position or redirects the read. At every level, a replica whose history
     /// conflicts with this position returns an error.
     pub seen: Option<LogPosition>,
+    /// The slots that the sender expects the group to serve. `None` means the slots in the node's cluster map.
+    ///
+    /// A scan returns only rows of these slots, and fails unless the group serves them all. A watch poll without a
+    /// cursor fails unless the group serves exactly these slots. Other queries ignore this field.
+    pub slots: Option<Box<SlotSet>>,
     /// What to read.
     pub query: Query,
 }
@@ -177,6 +185,7 @@ impl ReadRequest {
             level,
             acceptable: Vec::new(),
             seen: None,
+            slots: None,
             query,
         }
     }
@@ -259,11 +268,18 @@ pub enum Operation {
     /// [`RequestError::Locked`], so that it does not delay the other requests.
     Write(Vec<WriteRequest>),
     /// Looks up the outcome of an earlier write.
-    Outcome(IdempotencyKey),
+    Outcome {
+        /// The idempotency key of the write.
+        key: IdempotencyKey,
+        /// The slot of a key that it wrote. Only the owner of that slot knows the outcome.
+        slot: Slot,
+    },
     /// A step of a transaction.
     Transaction(TransactionOperation),
     /// A step of a consistent cut.
     Cut(CutOperation),
+    /// A step of a slot move.
+    Move(Box<MoveOperation>),
 }
 
 /// Writes that a client sent in one request.
@@ -369,6 +385,8 @@ pub enum Answer {
         reached: Cursor,
         /// Replicated time of the last entry that was examined.
         time: ReplicatedTime,
+        /// Set if the entry at `reached` released or adopted slots. A response always ends at such an entry.
+        ownership: Option<Box<OwnershipChange>>,
     },
     /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the
     /// operation has only one request, an error fails the whole operation and does not appear here.
@@ -379,6 +397,8 @@ pub enum Answer {
     Transaction(TransactionAnswer),
     /// For [`Operation::Cut`].
     Cut(CutAnswer),
+    /// For [`Operation::Move`].
+    Move(Box<MoveAnswer>),
 }
 
 impl Answer {

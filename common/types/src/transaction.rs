@@ -9,7 +9,7 @@
 //! receives a [`Resolution`]. `docs/transactions.md` lists the preconditions and effects of each command.
 
 use crate::entry::LogPosition;
-use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence};
+use crate::ids::{ClientId, GroupId, KeyspaceId, Sequence, Slot};
 use crate::operation::{Condition, Mutation, Version, Versioned};
 use bytes::Bytes;
 use std::fmt;
@@ -373,6 +373,11 @@ pub struct Decide {
     pub fingerprint: Option<Fingerprint>,
     /// Reason for the abort.
     pub cause: AbortCause,
+    /// The slot of the transaction's first written key. If it is set, the group records an abort only while it serves
+    /// that slot. Otherwise, the slot's new owner could still commit the transaction.
+    ///
+    /// `None` is safe only if a participant has prepared the transaction with this group as its home group.
+    pub home_slot: Option<Slot>,
 }
 
 /// Notifies a participant of the decision.
@@ -519,6 +524,14 @@ pub enum TransactionOperation {
     Heartbeat(Vec<TransactionId>),
     /// Asks the home group for the state of a transaction. The response is [`TransactionAnswer::State`].
     LookUp(TransactionId),
+    /// Like `LookUp`, for a sender that derives the home group from a key. A group without a decision answers only
+    /// while it serves the key's slot.
+    LookUpBySlot {
+        /// Id of the attempt.
+        id: TransactionId,
+        /// The slot of the transaction's first written key.
+        home_slot: Slot,
+    },
     /// Reads keys, linearizably. The response is [`TransactionAnswer::Observations`].
     Read {
         /// Start of the transaction. The group rejects a start time that is ahead of its replicated time or too old.
@@ -551,6 +564,7 @@ impl TransactionOperation {
         match self {
             TransactionOperation::Heartbeat(_)
             | TransactionOperation::LookUp(_)
+            | TransactionOperation::LookUpBySlot { .. }
             | TransactionOperation::Read { .. }
             | TransactionOperation::Validate { .. }
             | TransactionOperation::List { .. } => true,
@@ -583,7 +597,7 @@ impl TransactionOperation {
             TransactionOperation::Resolve(_) => "resolve",
             TransactionOperation::Forget(_) => "forget",
             TransactionOperation::Heartbeat(_) => "heartbeat",
-            TransactionOperation::LookUp(_) => "look_up",
+            TransactionOperation::LookUp(_) | TransactionOperation::LookUpBySlot { .. } => "look_up",
             TransactionOperation::Read { .. } => "transaction_read",
             TransactionOperation::Validate { .. } => "validate",
             TransactionOperation::List { .. } => "list_pending",
@@ -639,6 +653,7 @@ mod tests {
             id,
             fingerprint: Some(Fingerprint(1)),
             cause: AbortCause::Abandoned,
+            home_slot: None,
         });
         assert!(decide.ends_doubt());
         let home = Participant::default();

@@ -3,9 +3,14 @@
 //! A watch is a cursor over a group's log. The cursor also advances over entries that did not change a selected key. A
 //! watch that receives no changes therefore still learns up to which log position its keys are unchanged.
 
+mod frontier;
+
+pub use frontier::WatchFrontier;
+
 use crate::entry::LogPosition;
-use crate::ids::{GroupId, MapVersion};
+use crate::ids::{GroupId, MapVersion, Slot};
 use crate::operation::{Version, Versioned};
+use crate::slots::SlotSet;
 use crate::time::ReplicatedTime;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -52,6 +57,15 @@ impl Cursor {
     pub const fn behind(position: LogPosition) -> Self {
         Self { position, part: None }
     }
+
+    /// A cursor after an entry's change of slot ownership, if it has one, and before its changes of keys.
+    #[must_use]
+    pub const fn within(position: LogPosition) -> Self {
+        Self {
+            position,
+            part: Some(0),
+        }
+    }
 }
 
 /// The kind of a change to a key.
@@ -92,10 +106,50 @@ pub struct Change {
 pub struct WatchPosition {
     /// Position in the log.
     pub cursor: Cursor,
-    /// The last key that the watch has sent while loading the initial state. Empty if it has sent no key yet. `None` if
-    /// loading is complete or was not requested. For keys that sort after this key, the watch reports no changes until
-    /// it has sent their initial state.
-    pub loading: Option<Bytes>,
+    /// The slots whose initial state is incomplete, by the key through which the watch has sent that state. The key is
+    /// empty before the first page. For later keys of these slots, the watch reports no changes until it has sent their
+    /// initial state.
+    ///
+    /// The map is empty if loading is complete or was not requested. It has several entries only after a slot move. An
+    /// empty set comes from a token that names no slots, and stands for all slots of the group.
+    pub loading: BTreeMap<Bytes, SlotSet>,
+}
+
+impl WatchPosition {
+    /// A position with nothing to load.
+    #[must_use]
+    pub const fn at(cursor: Cursor) -> Self {
+        Self {
+            cursor,
+            loading: BTreeMap::new(),
+        }
+    }
+
+    /// Whether the watch reports changes of `key`, which is in `slot`.
+    #[must_use]
+    pub fn has_loaded(&self, key: &[u8], slot: Slot) -> bool {
+        let mut loading = self.loading.iter();
+        loading.all(|(through, slots)| key <= through.as_ref() || !slots.contains(slot))
+    }
+
+    /// Records that the initial state of `slots` was sent through the key `through`.
+    pub fn add_loading(&mut self, through: Bytes, slots: SlotSet) {
+        let known = self.loading.entry(through).or_default();
+        *known = *known | slots;
+    }
+
+    /// Removes `slots` from [`Self::loading`], and returns the removed part.
+    pub fn take_loading(&mut self, slots: SlotSet) -> BTreeMap<Bytes, SlotSet> {
+        let mut taken = BTreeMap::new();
+        self.loading.retain(|through, loading| {
+            if !(*loading & slots).is_empty() {
+                taken.insert(through.clone(), *loading & slots);
+            }
+            *loading = *loading - slots;
+            !loading.is_empty()
+        });
+        taken
+    }
 }
 
 /// State from which a watch can resume at any router: its progress in each group, and the newest cluster map seen.
@@ -105,6 +159,8 @@ pub struct WatchToken {
     pub map_version: MapVersion,
     /// Progress in every group that the watch covers.
     pub groups: BTreeMap<GroupId, WatchPosition>,
+    /// The key's slot, if the token follows only one key. Such a token cannot resume a watch of other slots.
+    pub slot: Option<Slot>,
 }
 
 /// Error for text that is not a watch token.
@@ -123,8 +179,9 @@ impl fmt::Display for NotAToken {
 
 impl std::error::Error for NotAToken {}
 
-/// Formats the token without spaces: `w1;<map version>;<group>=<epoch>.<index>[+<part>][~<key>],...`. `<part>` is
-/// [`Cursor::part`]. `<key>` is [`WatchPosition::loading`] in hexadecimal.
+/// Formats the token without spaces: `w1;<map version>;<group>=<epoch>.<index>[+<part>][~<key>:<slots>]...,...`.
+/// `<part>` is [`Cursor::part`]. `<key>` and `<slots>` are an entry of [`WatchPosition::loading`] in hexadecimal. The
+/// token of one key ends with `;<slot>`.
 impl fmt::Display for WatchToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "w1;{};", self.map_version.0)?;
@@ -135,12 +192,16 @@ impl fmt::Display for WatchToken {
             if let Some(part) = position.cursor.part {
                 write!(f, "+{part}")?;
             }
-            if let Some(loading) = &position.loading {
+            for (through, slots) in &position.loading {
                 f.write_str("~")?;
-                loading.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+                through.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+                if !slots.is_empty() {
+                    f.write_str(":")?;
+                    slots.as_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+                }
             }
         }
-        Ok(())
+        self.slot.map_or(Ok(()), |slot| write!(f, ";{}", slot.0))
     }
 }
 
@@ -154,19 +215,23 @@ impl FromStr for WatchToken {
 
 fn parse(text: &str) -> Option<WatchToken> {
     let (map_version, groups) = text.strip_prefix("w1;")?.split_once(';')?;
+    let (groups, slot) = match groups.split_once(';') {
+        Some((groups, slot)) => (groups, Some(Slot(slot.parse().ok()?))),
+        None => (groups, None),
+    };
     let groups = groups.split(',').filter(|group| !group.is_empty());
     Some(WatchToken {
         map_version: MapVersion(map_version.parse().ok()?),
         groups: groups.map(parse_group).collect::<Option<_>>()?,
+        slot,
     })
 }
 
 fn parse_group(text: &str) -> Option<(GroupId, WatchPosition)> {
     let (group, position) = text.split_once('=')?;
-    let (position, loading) = match position.split_once('~') {
-        Some((position, loading)) => (position, Some(from_hex(loading)?)),
-        None => (position, None),
-    };
+    let mut parts = position.split('~');
+    let position = parts.next()?;
+    let loading = parts.map(parse_loading).collect::<Option<_>>()?;
     let (position, part) = match position.split_once('+') {
         Some((position, part)) => (position, Some(part.parse().ok()?)),
         None => (position, None),
@@ -175,6 +240,13 @@ fn parse_group(text: &str) -> Option<(GroupId, WatchPosition)> {
     let position = LogPosition::new(epoch.parse::<u64>().ok()?, index.parse::<u64>().ok()?);
     let cursor = Cursor { position, part };
     Some((GroupId(group.parse().ok()?), WatchPosition { cursor, loading }))
+}
+
+fn parse_loading(text: &str) -> Option<(Bytes, SlotSet)> {
+    match text.split_once(':') {
+        Some((through, slots)) => Some((from_hex(through)?, SlotSet::from_bytes(&from_hex(slots)?)?)),
+        None => Some((from_hex(text)?, SlotSet::EMPTY)),
+    }
 }
 
 fn from_hex(text: &str) -> Option<Bytes> {
@@ -201,15 +273,21 @@ mod tests {
         ];
         let positions = positions.map(|(part, loading)| WatchPosition {
             cursor: Cursor { position, part },
-            loading,
+            loading: loading.map(|through| (through, SlotSet::EMPTY)).into_iter().collect(),
         });
-        let token = WatchToken {
+        let mut token = WatchToken {
             map_version: MapVersion(9),
             groups: (1..).map(GroupId).zip(positions).collect(),
+            slot: None,
         };
         let text = token.to_string();
         assert_eq!(text, "w1;9;1=3.70,2=3.70+2,3=3.70~,4=3.70+0~6b6579ff");
-        assert_eq!(text.parse(), Ok(token));
+        assert_eq!(text.parse(), Ok(token.clone()));
+        token.slot = Some(Slot(9));
+        let loading = token.groups.entry(GroupId(5)).or_default();
+        loading.add_loading(Bytes::new(), [Slot(9)].into_iter().collect());
+        loading.add_loading(Bytes::from_static(b"k"), [Slot(1023)].into_iter().collect());
+        assert_eq!(token.to_string().parse(), Ok(token));
         let empty = WatchToken::default();
         assert_eq!(empty.to_string().parse(), Ok(empty));
         for bad in [
@@ -221,6 +299,7 @@ mod tests {
             "w1;1;1=2.3+",
             "w1;1;1=2.3~f",
             "w1;1;1=2.3~zz",
+            "w1;1;1=2.3~6b:ff",
             "w1;x;",
         ] {
             assert!(bad.parse::<WatchToken>().is_err(), "{bad}");

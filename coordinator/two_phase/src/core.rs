@@ -147,11 +147,12 @@ impl TwoPhase {
                 request,
                 id,
                 places,
+                home_slot,
                 settle,
                 deadline,
             } => {
                 if self.admit(request, Of::LookUp, deadline) {
-                    self.begin_look_up(request, LookingUp::new(id, places, settle));
+                    self.begin_look_up(request, LookingUp::new(id, places, home_slot, settle));
                 }
             }
             Input::Answered { call, result } => self.answered(call, result),

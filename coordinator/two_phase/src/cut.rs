@@ -14,13 +14,16 @@
 //! record as long as any participant may hold an intent of that transaction. Its snapshot therefore has the record for
 //! every committed intent in the cut.
 //!
+//! **Slot moves.** A pause does not stop a move. Each snapshot reports its slots, and the caller makes a new cut unless
+//! [`is_partition`] holds for every keyspace.
+//!
 //! **Out of scope.** The caller sets the deadlines, and each pause has its own time limit. The groups store the
 //! snapshots.
 
 use bytes::Bytes;
 use fulcrum_types::{
     Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, Participant, RequestError,
-    TransactionId, Versioned,
+    SlotSet, TransactionId, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -154,6 +157,15 @@ impl Cutting {
         let ask = |group: &Participant| (*group, CutOperation::Step(step));
         self.paused.keys().map(ask).collect()
     }
+}
+
+/// Returns whether the snapshots of a keyspace's groups together hold every slot exactly once. Between the adoption and
+/// the release of a slot, two groups own it. A slot is missing if the destination paused before the adoption and the
+/// source paused after the release.
+#[must_use]
+pub fn is_partition(snapshots: impl IntoIterator<Item = SlotSet>) -> bool {
+    let add = |all: SlotSet, slots: SlotSet| (all & slots).is_empty().then_some(all | slots);
+    snapshots.into_iter().try_fold(SlotSet::EMPTY, add) == Some(SlotSet::ALL)
 }
 
 /// Why an intent in a [`CutPage`] cannot be resolved: the outcome of its transaction is unknown. The cut is then
@@ -378,6 +390,7 @@ mod tests {
                 intent("e", 4, 2, Some("new")),
             ],
             next: None,
+            slots: None,
         };
         let cut = Cut {
             id: ID,

@@ -164,13 +164,15 @@ impl TwoPhase {
         let Some(transaction) = self.transactions.get_mut(&key) else {
             return;
         };
-        let home = transaction.plan.home;
+        let home = transaction.decided_by(&receipt);
         // The decision's receipt also covers the home group's own writes, because those writes take effect with the
         // decision.
         transaction.receipts.insert(home, receipt);
         let others = parts.iter().map(|part| part.participant);
-        let others: std::collections::BTreeSet<_> = others.filter(|participant| *participant != home).collect();
-        transaction.forget = !others.is_empty();
+        let mut others: std::collections::BTreeSet<_> = others.filter(|participant| *participant != home).collect();
+        let notifies_all = others.iter().all(|other| transaction.notifies(*other));
+        others.retain(|other| transaction.notifies(*other));
+        transaction.forget = !others.is_empty() && notifies_all && home == transaction.plan.home;
         let verdict = Verdict::Commit(transaction.fingerprint());
         transaction.outcome = Some(Outcome::Committed(parts));
         if transaction.answer().is_none() {
@@ -193,7 +195,10 @@ impl TwoPhase {
         transaction.outcome.get_or_insert(outcome);
         let home = transaction.plan.home;
         let others = transaction.participants().filter(|participant| *participant != home);
-        let others = others.collect();
+        // The slot's owner may have no record although an earlier home group still holds an unresolved commit. The
+        // participants then ask their own home group.
+        let is_proved = evidence != Evidence::PastMaxAge || transaction.home_slot().is_none();
+        let others = others.filter(|_| is_proved).collect();
         let of = Some(transaction.fingerprint());
         self.answer(key);
         self.send_resolve(key, Verdict::Abort { of, cause }, others);

@@ -14,6 +14,10 @@
 //! The core does not check whether a vote is durable. A group responds only after it has committed and applied the log
 //! entry.
 //!
+//! **Slot moves.** Decisions move with the slot of the first written key. Until a participant has prepared, the core
+//! therefore asks that slot's current owner for the decision. If a group no longer owns a key, the core aborts the
+//! attempt. If nothing can have been applied, it returns `WrongGroup` instead, and the caller plans again.
+//!
 //! **Files.** `core` has the fields and dispatches inputs. `transaction` is the state of one transaction. `votes` is
 //! the first phase, `home` the second, and `resolve` notifies the participants. `reads` handles read-only transactions,
 //! `look_up` finds the outcome of earlier ones. `timers` is the queue of timeouts. `cut` makes the consistent cuts of

@@ -5,7 +5,7 @@ use crate::contract::{Reply, RequestId};
 use crate::core::{PendingCall, StepResult, TwoPhase, is_final, keep_reason, unfit};
 use crate::timers::{Timer, Wait};
 use fulcrum_types::{
-    AbortCause, Decide, Decision, Participant, Receipt, RequestError, TransactionAnswer, TransactionId,
+    AbortCause, Decide, Decision, Participant, Receipt, RequestError, Slot, TransactionAnswer, TransactionId,
     TransactionOperation, TransactionState,
 };
 
@@ -14,6 +14,8 @@ use fulcrum_types::{
 pub(crate) struct LookingUp {
     id: TransactionId,
     pub(crate) places: Vec<Place>,
+    /// If set, the first place stands for the current owner of this slot.
+    home_slot: Option<Slot>,
     settle: Option<AbortCause>,
     last: Option<RequestError>,
 }
@@ -40,22 +42,37 @@ impl Place {
 }
 
 impl LookingUp {
-    pub(crate) fn new(id: TransactionId, places: Vec<Participant>, settle: Option<AbortCause>) -> Self {
+    pub(crate) fn new(
+        id: TransactionId,
+        places: Vec<Participant>,
+        home_slot: Option<Slot>,
+        settle: Option<AbortCause>,
+    ) -> Self {
         Self {
             id,
             places: places.into_iter().map(Place::new).collect(),
+            home_slot,
             settle,
             last: None,
         }
     }
 
-    fn operation(&self) -> TransactionOperation {
-        match self.settle {
-            None => TransactionOperation::LookUp(self.id),
-            Some(cause) => TransactionOperation::Decide(Decide {
-                id: self.id,
+    /// Returns the slot to send to a place. Later places are home groups that a prepared participant has named, and
+    /// they keep the decision even if the slot has moved.
+    fn slot_at(&self, place: usize) -> Option<Slot> {
+        self.home_slot.filter(|_| place == 0)
+    }
+
+    fn operation(&self, place: usize) -> TransactionOperation {
+        let id = self.id;
+        match (self.settle, self.slot_at(place)) {
+            (None, None) => TransactionOperation::LookUp(id),
+            (None, Some(home_slot)) => TransactionOperation::LookUpBySlot { id, home_slot },
+            (Some(cause), home_slot) => TransactionOperation::Decide(Decide {
+                id,
                 fingerprint: None,
                 cause,
+                home_slot,
             }),
         }
     }
@@ -141,7 +158,7 @@ impl TwoPhase {
         let Some(to) = looking.places.get(place).map(|place| place.participant) else {
             return;
         };
-        let operation = looking.operation();
+        let operation = looking.operation(place);
         let call = self.call(to, operation, deadline, PendingCall::LookUp(request, place));
         self.wait_for_place(request, place, Wait::Answer(call));
     }
@@ -185,6 +202,9 @@ impl TwoPhase {
         let Some(looking) = self.look_ups.get_mut(&request) else {
             return;
         };
+        if let (Some(_), Ok((_, receipt))) = (looking.slot_at(place), &found) {
+            looking.places[place].participant.group = receipt.group;
+        }
         let home = looking.follow(&found);
         if let Some(place) = looking.places.get_mut(place) {
             place.found = Some(found);

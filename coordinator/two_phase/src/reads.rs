@@ -297,6 +297,7 @@ impl TwoPhase {
                 parts: Vec::new(),
                 receipts,
                 rounds: 0,
+                as_planned: true,
             },
         };
         self.end_read(request, Ok(reply), Ended::Committed);
@@ -413,6 +414,10 @@ impl TwoPhase {
         let id = read.id;
         let (participants, rounds, how, result) = match &read.wanted {
             Wanted::Values { .. } => return self.reply(request, result),
+            // The caller plans the commit again, so it has not ended.
+            Wanted::Validity if matches!(result, Err(RequestError::WrongGroup { .. })) => {
+                return self.reply(request, result);
+            }
             Wanted::Validity => (read.parts.len(), 0, how, result),
             Wanted::FailedCondition(failed) => {
                 let (how, result) = end_of_failed_condition(id, result);

@@ -4,7 +4,7 @@ use crate::contract::{Plan, PlannedPart, Reply, RequestId, Shape};
 use crate::timers::Wait;
 use fulcrum_types::{
     AbortCause, CommittedPart, Decide, Fingerprint, Mono, Part, Participant, PrepareRequest, ReadCheck, Receipt,
-    RequestError, Transact, TransactionId, TransactionOperation, Verdict, Version,
+    RequestError, Slot, Transact, TransactionId, TransactionOperation, Verdict, Version,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,8 @@ pub(crate) struct Transaction {
     pub(crate) began: Mono,
     /// Requests that wait for the outcome.
     pub(crate) callers: BTreeSet<RequestId>,
+    /// Whether a second request has joined. Its caller may have planned with another cluster map.
+    pub(crate) joined: bool,
     /// When the collection of votes ends.
     pub(crate) votes_until: Mono,
     /// The votes, one for each part of the plan.
@@ -124,6 +126,7 @@ impl Transaction {
             plan,
             began: now,
             callers: BTreeSet::new(),
+            joined: false,
             votes_until,
             votes,
             stage: Stage::Preparing,
@@ -207,13 +210,44 @@ impl Transaction {
         let id = self.plan.id;
         match &self.stage {
             Stage::Preparing | Stage::Deciding | Stage::Resolving => None,
-            Stage::Finding(_) => Some(TransactionOperation::LookUp(id)),
+            Stage::Finding(_) => Some(match self.home_slot() {
+                Some(home_slot) => TransactionOperation::LookUpBySlot { id, home_slot },
+                None => TransactionOperation::LookUp(id),
+            }),
             Stage::Aborting { cause, .. } => Some(TransactionOperation::Decide(Decide {
                 id,
                 fingerprint: Some(self.fingerprint()),
                 cause: *cause,
+                home_slot: self.home_slot(),
             })),
         }
+    }
+
+    /// Returns the slot whose owner must be asked for the decision. Returns `None` once a participant has prepared this
+    /// plan. That participant rejects every other plan, so only this plan's home group can decide, even after a move.
+    pub(crate) fn home_slot(&self) -> Option<Slot> {
+        self.plan.home_slot.filter(|_| !self.holds_locks())
+    }
+
+    /// Returns whether a participant is known to have prepared this plan.
+    pub(crate) fn holds_locks(&self) -> bool {
+        self.votes.iter().any(|standing| standing.yes.is_some())
+    }
+
+    /// Returns the group that gave `receipt` for the decision. After a slot move, it can differ from the home group.
+    pub(crate) fn decided_by(&self, receipt: &Receipt) -> Participant {
+        let home = self.plan.home;
+        if self.plan.home_slot.is_none() {
+            return home;
+        }
+        let planned = self.participants().find(|one| one.group == receipt.group);
+        planned.unwrap_or(Participant::new(home.keyspace, receipt.group))
+    }
+
+    /// Returns whether the coordinator notifies this participant of a commit. It skips groups that took part only
+    /// before a slot move, because they may no longer exist. The original home group notifies those.
+    pub(crate) fn notifies(&self, participant: Participant) -> bool {
+        self.plan.home_slot.is_none() || self.participants().any(|planned| planned == participant)
     }
 
     /// Returns the index of the home group's part, which votes last. Returns `None` for a one-group transaction.
@@ -231,6 +265,11 @@ impl Transaction {
                 Some(CommittedPart { participant, version })
             })
             .collect()
+    }
+
+    fn has_all_votes(&self) -> bool {
+        let mut votes = self.participants().zip(&self.votes);
+        votes.all(|(participant, standing)| participant == self.plan.home || standing.yes.is_some())
     }
 
     /// If `cause` is a failed condition, returns the transaction's reads in all other groups. These still need
@@ -294,11 +333,19 @@ impl Transaction {
     pub(crate) fn answer(&self) -> Option<Result<Reply, RequestError>> {
         match self.outcome.as_ref()? {
             Outcome::Committed(parts) => {
-                let receipts = parts.iter().map(|part| self.receipts.get(&part.participant).cloned());
+                let notified = parts.iter().filter(|part| self.notifies(part.participant));
+                let receipts = notified.map(|part| self.receipts.get(&part.participant).cloned());
+                let mut receipts: Vec<_> = receipts.collect::<Option<_>>()?;
+                if receipts.is_empty() {
+                    receipts.extend(self.receipts.values().cloned());
+                }
+                let same_groups =
+                    parts.len() == self.plan.parts.len() && parts.iter().all(|part| self.notifies(part.participant));
                 Some(Ok(Reply::Committed {
                     parts: parts.clone(),
-                    receipts: receipts.collect::<Option<_>>()?,
+                    receipts,
                     rounds: self.rounds,
+                    as_planned: same_groups && self.has_all_votes() && !self.joined,
                 }))
             }
             Outcome::Aborted { cause, receipt } => Some(aborted(self.plan.id, *cause, receipt)),

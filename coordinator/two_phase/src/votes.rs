@@ -49,6 +49,7 @@ impl TwoPhase {
             return;
         };
         transaction.callers.insert(request);
+        transaction.joined = true;
         if let Some(at) = transaction.leave.take() {
             self.timers.clear(at, Timer::Leave(key));
         }
@@ -234,6 +235,16 @@ impl TwoPhase {
         };
         let (one_group, sure) = (transaction.is_of_one_group(), transaction.is_sure(part));
         let cause = transaction.not_prepared(part);
+        let has_moved = matches!(error, RequestError::WrongGroup { .. }) && transaction.plan.home_slot.is_some();
+        if has_moved && one_group && sure {
+            // The caller plans the commit again, so it has not ended.
+            transaction.ended = true;
+            return self.refuse(key, error);
+        }
+        // Do not wait for a moving slot while holding locks. The seal may wait for a transaction that needs them.
+        if has_moved || (error == RequestError::SlotMoving && transaction.holds_locks()) {
+            return self.abort(key, cause, None);
+        }
         let Some(standing) = transaction.votes.get_mut(part) else {
             return;
         };
@@ -248,14 +259,14 @@ impl TwoPhase {
             self.abort(key, cause, None);
         } else {
             standing.unsure |= matches!(error, RequestError::Unknown { .. });
-            let locked = matches!(error, RequestError::Locked { .. });
+            let has_waited = matches!(error, RequestError::Locked { .. } | RequestError::SlotMoving);
             keep_reason(&mut standing.last, error);
-            self.vote_again(key, part, locked);
+            self.vote_again(key, part, has_waited);
         }
     }
 
-    /// Requests a vote again, after a pause unless `at_once` is set. The caller sets `at_once` after a lock timeout,
-    /// because the request has already waited in the group.
+    /// Requests a vote again, after a pause unless `at_once` is set. The caller sets `at_once` if the call has
+    /// already waited for a lock or for a moving slot.
     fn vote_again(&mut self, key: Key, part: usize, at_once: bool) {
         if at_once {
             self.request_vote(key, part);

@@ -12,7 +12,7 @@ import { filtered, History } from "./history.js";
 import { keys } from "./keys.js";
 import { replicas } from "./replicas.js";
 import { catalogue, isPlaying, scenario } from "./scenarios.js";
-import { costs, inDoubt, sizes } from "./tables.js";
+import { costs, inDoubt, sizes, slots } from "./tables.js";
 import { timeline } from "./timeline.js";
 import { tradeoff } from "./tradeoff.js";
 import { onChange, view } from "./view.js";
@@ -78,7 +78,7 @@ function operationsCards(state) {
       costs(state),
       keyBrowser(false),
     ),
-    el("div.rail", null, failovers(state), certificates(state), inDoubt(state), sizes(state)),
+    el("div.rail", null, slots(state), failovers(state), certificates(state), inDoubt(state), sizes(state)),
   );
 }
 

@@ -12,8 +12,8 @@ const VERDICTS = {
 };
 
 const COUNTS =
-  "The page counts losses from certificates. That count can be higher, because it includes writes whose " +
-  "acknowledgement may not have reached the client.";
+  "The nodes record lost writes in loss certificates. Their count can be higher than this result, because it " +
+  "includes writes whose acknowledgement may not have reached the client.";
 
 export const isPlaying = (lab) => Boolean(lab.run && !lab.run.outcome);
 

@@ -1,8 +1,8 @@
-// The tables of the page: costs by keyspace and level, transactions in doubt, and sizes.
+// The tables of the page: costs by keyspace and level, transactions in doubt, slots, and sizes.
 
 import { card, el } from "./dom.js";
 import { shortened } from "./expand.js";
-import { duration, keyspaceLabel, limit, list, number, percent, plural, sentence, size } from "./format.js";
+import { age, duration, hue, keyspaceLabel, limit, list, number, percent, plural, sentence, size } from "./format.js";
 
 const PROMISES = {
   linearizable: "see every write",
@@ -101,6 +101,32 @@ export function inDoubt(state) {
     transactions.length ? el("ul.records", null, transactions.map(entry)) : el("p.none", null, "None."),
     more,
   );
+}
+
+/** Scales in progress, retired groups and hot slots. The card is absent if there are none. */
+export function slots(state) {
+  const notable = state.keyspaces.filter((one) => one.scale || one.retired.length || one.hot_slots.length);
+  const [keyspaces, more] = shortened("slots", notable, 4);
+  const note = (text) => el("p.note", null, text);
+  const hotSlot = ({ slot, share, requests, bytes }) =>
+    note(`Slot ${slot} gets ${percent(share)} of the requests: ${number(requests)}/s, ${size(bytes)}/s.`);
+  const entry = (one) =>
+    el(
+      "li",
+      { class: hue(one.mode) },
+      el("div.line", null, keyspaceLabel(one), one.scale && el("time", null, percent(one.scale.done))),
+      one.scale && [el("div.progress", { "--done": one.scale.done }), note(scaleText(one.scale))],
+      one.retired.length > 0 && note(`${plural(one.retired.length, "retired group")} without slots will be removed.`),
+      one.hot_slots.map(hotSlot),
+    );
+  const header = { title: "Scaling and hot slots" };
+  return notable.length > 0 && card("slots", header, el("ul.records", null, keyspaces.map(entry)), more);
+}
+
+function scaleText({ from_groups, to_groups, cancelled, time_left_ms, waiting }) {
+  const what = `${cancelled ? "Cancelling the scale" : "Scaling"} from ${from_groups} to ${plural(to_groups, "group")}.`;
+  if (waiting) return `${what} Waiting: ${waiting}.`;
+  return time_left_ms === null ? what : `${what} About ${age(Math.max(time_left_ms, 1000))} left.`;
 }
 
 export function sizes(state) {

@@ -81,6 +81,37 @@ pub(crate) struct Keyspace {
     pub(crate) lost: u64,
     /// Whether the extent of a loss is still unknown.
     pub(crate) lost_unknown: bool,
+    /// The scale in progress.
+    pub(crate) scale: Option<Scale>,
+    /// Groups that a scale has left without slots. They appear nowhere else.
+    pub(crate) retired: Vec<u64>,
+    /// The slots with the most requests, if they receive far more than their share.
+    pub(crate) hot_slots: Vec<HotSlot>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Scale {
+    pub(crate) from_groups: u32,
+    pub(crate) to_groups: u32,
+    pub(crate) cancelled: bool,
+    /// Estimated share of the work that is done, from 0 to 1.
+    pub(crate) done: f64,
+    pub(crate) time_left_ms: Option<u64>,
+    /// Why the current move makes no progress. Empty while it does.
+    pub(crate) waiting: String,
+    /// How long the polls have seen the move wait.
+    pub(crate) waiting_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct HotSlot {
+    pub(crate) slot: u16,
+    /// Per second.
+    pub(crate) requests: u64,
+    /// Per second.
+    pub(crate) bytes: u64,
+    /// Share of the keyspace's requests, from 0 to 1.
+    pub(crate) share: f64,
 }
 
 /// Whether a group accepts writes, and the reason if it does not.

@@ -116,6 +116,7 @@ fn group_line(
         ready: leader.is_some_and(|leader| leader.ready),
         needs_forced_start: !known.is_empty() && known.iter().all(|replica| replica.needs_forced_start),
         missing_voters: missing.cloned().unwrap_or_default(),
+        retired: view.map.is_retired(id),
     }
 }
 
@@ -145,6 +146,7 @@ fn replica_line(
         reachable: true,
         keys: replica.keys,
         data_bytes: replica.data_bytes,
+        traffic: replica.traffic.clone(),
         silent_ms,
     }
 }

@@ -5,9 +5,10 @@ use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::map::ClusterId;
 use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, NodeInfo, SystemClock};
 use fulcrum_types::{
-    Answered, CutIntent, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role, StalenessBasis,
-    TransactionId,
+    Answered, CutIntent, CutPage, Epoch, Fingerprint, Index, Level, MapVersion, Mode, NodeId, Receipt, Role, SlotSet,
+    StalenessBasis, TransactionId,
 };
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -21,6 +22,8 @@ struct FakeGroupClient {
     refuses: Mutex<Option<RequestError>>,
     /// Groups that the fake treats as having no primary.
     silent: Mutex<Vec<GroupId>>,
+    /// The slots that a group's snapshot reports: one set for each cut, starting with the last element.
+    slots: Mutex<BTreeMap<GroupId, Vec<SlotSet>>>,
 }
 
 #[async_trait::async_trait]
@@ -48,6 +51,13 @@ impl GroupClient for FakeGroupClient {
             CutOperation::Step(CutStep::End { .. } | CutStep::Keep { .. }) => CutAnswer::Done,
             CutOperation::Read { .. } => CutAnswer::Page(CutPage {
                 intents: vec![intent_of(GroupId(3))],
+                slots: self
+                    .slots
+                    .lock()
+                    .unwrap()
+                    .get_mut(&to.group)
+                    .and_then(Vec::pop)
+                    .map(Box::new),
                 ..CutPage::default()
             }),
             _ => CutAnswer::Paused(CutPoint::default()),
@@ -123,6 +133,7 @@ async fn service(makes: Option<&'static str>) -> (BackupService, Arc<FakeGroupCl
         slow: AtomicBool::new(false),
         refuses: Mutex::default(),
         silent: Mutex::default(),
+        slots: Mutex::default(),
     });
     let service = BackupService {
         groups: groups.clone(),
@@ -298,4 +309,48 @@ async fn a_group_with_too_many_cuts_returns_its_own_error() {
         matches!(error, RequestError::TooManyBackups { most: 4, .. }),
         "{error:?}"
     );
+}
+
+/// Starts a scale from 2 to 3 groups. Returns the source's slots, the source and the destination of its first move.
+async fn begin_scale(service: &BackupService) -> (SlotSet, GroupId, GroupId) {
+    service
+        .store
+        .begin_scale("orders", 3, Default::default(), 0)
+        .await
+        .unwrap();
+    let map = service.store.load_map().await.unwrap();
+    service.table.set_map(map.clone());
+    let assignment = map.keyspace_by_name("orders").unwrap().assignment().unwrap();
+    (assignment.source_slots, assignment.record.from, assignment.record.to)
+}
+
+#[tokio::test]
+async fn a_cut_is_repeated_until_it_holds_every_slot_once() {
+    let (service, groups) = service(None).await;
+    let (all, source, destination) = begin_scale(&service).await;
+    let batch: SlotSet = all.iter().take(16).collect();
+    // In the first cut, both groups own the batch. In the second, neither does.
+    *groups.slots.lock().unwrap() = BTreeMap::from([
+        (source, vec![all - batch, all - batch, all]),
+        (destination, vec![batch, SlotSet::EMPTY, batch]),
+    ]);
+    let cut = service.cut(of(&[])).await.unwrap().into_inner();
+    assert_eq!(cut.keyspaces[0].groups.len(), 3);
+    let ended: BTreeSet<CutId> = ended(&groups).into_iter().collect();
+    assert_eq!(ended.len(), 2);
+    assert!(!ended.contains(&CutId(cut.id)));
+}
+
+#[tokio::test]
+async fn a_group_without_slots_is_not_saved_and_needs_no_primary() {
+    let (service, groups) = service(None).await;
+    let (_, _, destination) = begin_scale(&service).await;
+    for taking_part in [3, 2] {
+        let cut = service.cut(of(&[])).await.unwrap().into_inner();
+        assert_eq!(
+            (cut.groups.len(), &cut.keyspaces[0].groups[..]),
+            (taking_part, &[1, 2][..])
+        );
+        groups.silent.lock().unwrap().push(destination);
+    }
 }

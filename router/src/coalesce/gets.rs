@@ -8,7 +8,7 @@ use fulcrum_common::Keyspace;
 use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::batch::PassthroughKind;
-use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest};
+use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, SessionToken};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -30,6 +30,7 @@ struct Gets {
     keys: Vec<Bytes>,
     /// The ids of the operations, in the order of the keys.
     ids: Vec<u64>,
+    sessions: Vec<Option<SessionToken>>,
 }
 
 /// A get that can be coalesced with others.
@@ -55,17 +56,20 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
             level: coalesce_key.level,
             acceptable: coalesce_key.acceptable,
             seen: coalesce_key.seen,
+            slots: None,
             query,
         }),
         name: "get",
         until: coalesce_key.until,
         passthrough: true,
         in_doubt: false,
+        session: None,
     };
     CoalescedRequest {
         request,
         kind: PassthroughKind::Get,
         ids: gets.ids,
+        sessions: gets.sessions,
         bytes,
         key_guards: Vec::new(),
     }
@@ -78,6 +82,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
         acceptable,
         seen,
         query: Query::Get { keys, .. },
+        ..
     }) = request.operation
     else {
         return Vec::new();
@@ -88,11 +93,13 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
             level,
             acceptable: acceptable.clone(),
             seen,
+            slots: None,
             query,
         });
         let request = RoutedRequest {
             keyspace: request.keyspace.clone(),
             operation,
+            session: None,
             ..request
         };
         (bytes, request)
@@ -122,6 +129,7 @@ impl GetCoalescer {
                     keyspace: single.keyspace.clone(),
                     keys: vec![single.key],
                     ids: vec![single.id],
+                    sessions: vec![single.consistency.session],
                 });
                 None
             }
@@ -129,6 +137,7 @@ impl GetCoalescer {
                 let gets = open.get_mut();
                 gets.keys.push(single.key);
                 gets.ids.push(single.id);
+                gets.sessions.push(single.consistency.session);
                 (gets.keys.len() >= MOST).then(|| {
                     let (coalesce_key, gets) = open.remove_entry();
                     coalesced(coalesce_key, gets)

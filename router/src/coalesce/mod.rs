@@ -14,6 +14,8 @@
 //! **Order.** Writes to one group are sent in their order in the message, so two writes of one key are applied in that
 //! order. A write that the router must resend can lose its place. For example, the router resends a write whose key was
 //! locked. A later write of the same key may already be waiting for the lock in the node, and is applied first.
+//! While a key's slot is moving, the router sends up to 128 writes of the key one at a time, so that they keep their
+//! order.
 //!
 //! Operations of different messages are not coalesced, because they would have to wait for each other.
 
@@ -25,13 +27,18 @@ pub(crate) use writes::SingleWrite;
 
 use crate::dispatch::RoutedRequest;
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
+use bytes::Bytes;
 use fulcrum_common::wire::batch::PassthroughKind;
-use fulcrum_types::{Operation, Query, ReadRequest};
+use fulcrum_types::{KeyspaceId, Operation, Query, ReadRequest, SessionToken};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of operations in a coalesced request. At this size, the per-request overhead is already small
 /// compared to the cost of the operations, and other requests do not wait long.
 const MOST: usize = 64;
+/// Maximum number of writes of one key that are sent one at a time. Each waits for a commit, so more could miss their
+/// deadline.
+const MOST_IN_TURN: usize = 128;
 
 /// A coalesced request, or a single operation that could not be coalesced.
 pub(crate) struct CoalescedRequest {
@@ -40,6 +47,8 @@ pub(crate) struct CoalescedRequest {
     pub(crate) kind: PassthroughKind,
     /// The ids of the operations, in the order of their keys.
     pub(crate) ids: Vec<u64>,
+    /// The sessions of the operations, in the same order.
+    pub(crate) sessions: Vec<Option<SessionToken>>,
     /// Total size of keys and values.
     pub(crate) bytes: usize,
     /// Guards for the idempotency keys that the router issued for writes that arrived without a key. Each key counts as
@@ -49,12 +58,14 @@ pub(crate) struct CoalescedRequest {
 
 /// The operations of one message that have not been sent yet.
 #[derive(Default)]
-pub(crate) struct Coalescer {
+pub(crate) struct Coalescer<'a> {
     gets: gets::GetCoalescer,
     writes: writes::WriteCoalescer,
+    /// Writes of keys whose slots are moving, in message order.
+    moving: BTreeMap<(KeyspaceId, Bytes), Vec<SingleWrite<'a>>>,
 }
 
-impl Coalescer {
+impl<'a> Coalescer<'a> {
     /// Buffers a get. Returns a coalesced request once the buffer for this get is full.
     pub(crate) fn take_get(&mut self, get: SingleGet<'_>) -> Option<CoalescedRequest> {
         self.gets.take(get)
@@ -65,15 +76,30 @@ impl Coalescer {
     /// request to that group.
     pub(crate) fn take_write(
         &mut self,
-        write: SingleWrite<'_>,
+        write: SingleWrite<'a>,
         key_issuer: &Arc<KeyIssuer>,
     ) -> Option<CoalescedRequest> {
+        if write.is_moving() {
+            let key = (write.keyspace.id, write.op.key.clone());
+            self.moving.entry(key).or_default().push(write);
+            return None;
+        }
         self.writes.take(write, key_issuer)
     }
 
-    /// Returns the requests for all operations that are still buffered.
-    pub(crate) fn rest(self) -> impl Iterator<Item = CoalescedRequest> {
-        self.writes.rest().chain(self.gets.rest())
+    /// Returns the requests for all operations that are still buffered. The second list has the writes of each moving
+    /// key that is written more than once. The caller must send such a write only after the previous one has completed.
+    pub(crate) fn rest(mut self, key_issuer: &Arc<KeyIssuer>) -> (Vec<CoalescedRequest>, Vec<Vec<CoalescedRequest>>) {
+        let (mut requests, mut sequences) = (Vec::new(), Vec::new());
+        for of_key in self.moving.into_values() {
+            if (2..=MOST_IN_TURN).contains(&of_key.len()) {
+                sequences.push(of_key.into_iter().map(|one| one.alone(key_issuer)).collect());
+            } else {
+                requests.extend(of_key.into_iter().filter_map(|one| self.writes.take(one, key_issuer)));
+            }
+        }
+        requests.extend(self.writes.rest().chain(self.gets.rest()));
+        (requests, sequences)
     }
 }
 

@@ -34,6 +34,20 @@ impl SingleWrite<'_> {
         let session = self.session.as_ref()?;
         session.groups.get(&group).copied()
     }
+
+    /// Returns whether slots of the keyspace are moving. A group may then reject any write for a moment, because each
+    /// batch changes the cluster map, and the router can have the new map before the node.
+    pub(super) fn is_moving(&self) -> bool {
+        self.keyspace.scaling.current.is_some()
+    }
+
+    /// Returns a request with only this write.
+    pub(super) fn alone(self, key_issuer: &Arc<KeyIssuer>) -> CoalescedRequest {
+        let group = self.keyspace.group_of(&self.op.key);
+        let mut writes = Writes::new(self.keyspace, self.until);
+        writes.push(group, self, key_issuer);
+        writes.coalesced(group)
+    }
 }
 
 /// Writes to one group that are being coalesced.
@@ -43,6 +57,7 @@ struct Writes {
     requests: Vec<WriteRequest>,
     keys: HashSet<Bytes, RandomState>,
     ids: Vec<u64>,
+    sessions: Vec<Option<SessionToken>>,
     bytes: usize,
     key_guards: Vec<IdempotencyKeyGuard>,
 }
@@ -55,6 +70,7 @@ impl Writes {
             requests: Vec::new(),
             keys: HashSet::default(),
             ids: Vec::new(),
+            sessions: Vec::new(),
             bytes: 0,
             key_guards: Vec::new(),
         }
@@ -70,7 +86,11 @@ impl Writes {
     fn push(&mut self, group: GroupId, single: SingleWrite<'_>, key_issuer: &Arc<KeyIssuer>) {
         let seen = single.seen(group);
         let SingleWrite {
-            id, op, idempotency, ..
+            id,
+            op,
+            idempotency,
+            session,
+            ..
         } = single;
         // Every write needs an idempotency key, because the router repeats a request if its response is lost.
         let idempotency = idempotency.unwrap_or_else(|| {
@@ -82,6 +102,7 @@ impl Writes {
         self.keys.insert(op.key.clone());
         self.bytes += bytes_of(&op);
         self.ids.push(id);
+        self.sessions.push(session);
         self.requests.push(WriteRequest {
             idempotency: Some(idempotency),
             seen,
@@ -99,6 +120,7 @@ impl Writes {
             request,
             kind: PassthroughKind::Write,
             ids: self.ids,
+            sessions: self.sessions,
             bytes: self.bytes,
             key_guards: self.key_guards,
         }
@@ -115,6 +137,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
         let request = RoutedRequest {
             keyspace: request.keyspace.clone(),
             operation: Operation::Write(vec![write]),
+            session: None,
             ..request
         };
         (bytes, request)
@@ -265,6 +288,30 @@ mod tests {
                 assert!(before.is_none_or(|before| before < id));
             }
         }
+    }
+
+    #[test]
+    fn repeated_writes_of_a_key_are_sent_one_at_a_time_during_a_move() {
+        let mut keyspace = (*keyspace()).clone();
+        keyspace.scaling.current = Some(fulcrum_types::SlotMove {
+            remaining: [keyspace.slot_of(b"m")].into_iter().collect(),
+            ..Default::default()
+        });
+        let (keyspace, now) = (Arc::new(keyspace), Instant::now());
+        let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
+        let mut coalescer = crate::coalesce::Coalescer::default();
+        let mut requests = Vec::new();
+        for (id, key) in (0..).zip(["{m}1", "stays", "{m}2", "{m}1", "stays", "{m}1"]) {
+            requests.extend(coalescer.take_write(single(&keyspace, id, put(key.into(), 1), now), &key_issuer));
+        }
+        let (rest, sequences) = coalescer.rest(&key_issuer);
+        let mut at_once: Vec<u64> = requests.into_iter().chain(rest).flat_map(|one| one.ids).collect();
+        at_once.sort_unstable();
+        assert_eq!(at_once, [2]);
+        let ids = |of_key: Vec<CoalescedRequest>| of_key.into_iter().flat_map(|one| one.ids).collect();
+        let mut in_turn: Vec<Vec<u64>> = sequences.into_iter().map(ids).collect();
+        in_turn.sort();
+        assert_eq!(in_turn, [vec![0, 3, 5], vec![1, 4]]);
     }
 
     #[test]

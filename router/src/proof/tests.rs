@@ -84,7 +84,7 @@ fn request(keyspace: &Arc<Keyspace>, operation: Operation) -> RoutedRequest {
     let request = requests::write(keyspace.clone(), group, operation, Instant::now());
     let kind = match &request.operation {
         Operation::Read(read) => RequestKind::of_read(read.level, read.seen),
-        Operation::Outcome(_) => RequestKind::ReadAtPrimary(Level::Linearizable),
+        Operation::Outcome { .. } => RequestKind::ReadAtPrimary(Level::Linearizable),
         _ => request.kind,
     };
     RoutedRequest { kind, ..request }
@@ -95,6 +95,7 @@ fn read(level: Level, acceptable: &[Level], seen: Option<LogPosition>) -> Operat
         level,
         acceptable: acceptable.to_vec(),
         seen,
+        slots: None,
         query: Query::get(vec!["k".into()]),
     })
 }
@@ -310,7 +311,13 @@ fn a_write_needs_the_acknowledgements_that_its_keyspace_requires() {
 fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
     let key = KeyIssuer::new(Arc::new(SystemClock)).next().key;
     let keyspace = keyspace(Mode::Sync);
-    for operation in [write(None), Operation::Outcome(key)] {
+    for operation in [
+        write(None),
+        Operation::Outcome {
+            key,
+            slot: fulcrum_types::Slot(0),
+        },
+    ] {
         let request = request(&keyspace, operation);
         let eventual = Receipt {
             acknowledged_by: vec![NODE, NodeId(2)],
@@ -324,7 +331,13 @@ fn writes_and_their_outcomes_must_achieve_the_level_of_the_mode() {
         assert_eq!(found(&request, &linearizable), None);
     }
     // The router also checks that the receipt of a write-outcome lookup comes from the right group.
-    let request = request(&keyspace, Operation::Outcome(key));
+    let request = request(
+        &keyspace,
+        Operation::Outcome {
+            key,
+            slot: fulcrum_types::Slot(0),
+        },
+    );
     let reply = Reply::Answered(Box::new(Answered {
         answer: Answer::Outcome(RecordedOutcome::NotSeen),
         receipt: receipt(GroupId(request.group.0 + 1), Level::Linearizable),

@@ -7,97 +7,55 @@
 //! **Protocol.** For each page:
 //!
 //! 1. Read the rows after the last key sent, exactly as of some log entry P.
-//! 2. Follow the log up to an entry C, which is P or slightly later. Send the changes to keys of earlier pages. Drop
-//!    the changes to keys of later pages, because those pages will be read at C or later.
-//! 3. Send the page together with the changes of its own keys between P and C. The cursor is now at C.
+//! 2. Follow the log up to P. Send the changes to keys of earlier pages. Drop the changes to other keys, because their
+//!    pages are read at P or later.
+//! 3. Send the page. The cursor is now at P.
 //!
 //! The cursor thus keeps up with the log, however large the keyspace is. A watch token issued between two pages resumes
 //! the watch at the next page. The idea comes from watermark-based snapshots in change data capture: Andreakis and
 //! Papapanagiotou, *DBLog*, 2019.
+//!
+//! **Slot moves.** A slot takes its last key sent to its new group, so the slots of one group can have different last
+//! keys. The watch loads the slots with the lowest key until they reach the next key, and then loads both sets
+//! together. It discards a page if the group releases or adopts slots before P.
 
-use super::follow::{FRESH, GroupWatcher, WatchPage};
+use super::follow::{GroupWatcher, OwnershipEntry, WatchPage};
 use crate::scan::{after_prefix, successor};
 use crate::service::unexpected;
 use bytes::Bytes;
 use fulcrum_common::wire::v1;
-use fulcrum_types::{Answer, Change, Cursor, Level, LogPosition, Query, Receipt, RequestError, Selection, Versioned};
+use fulcrum_types::{
+    Answer, Cursor, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
+    Versioned,
+};
 use std::time::Duration;
 
 const PAGE_ROWS: u32 = 512;
 const PAGE_BYTES: u32 = 512 * 1024;
 
-/// The rows after the last key sent, as of one log entry.
-struct CurrentPage {
+/// The rows of some slots after their last key sent, as of one log entry.
+pub(super) struct CurrentPage {
+    slots: SlotSet,
     rows: Vec<(Bytes, Versioned)>,
-    complete: bool,
+    /// The last key that the page covers. `None` if it covers the rest of the selection.
+    through: Option<Bytes>,
     receipt: Receipt,
 }
 
-impl CurrentPage {
-    /// Returns the last key that the page covers, or `None` if it covers the rest of the range.
-    fn through(&self) -> Option<&Bytes> {
-        if self.complete {
-            return None;
-        }
-        self.rows.last().map(|(key, _)| key)
-    }
-}
-
-impl GroupWatcher {
-    /// Sends the next page of current values, which starts after the key `sent_through`. Also sends the changes that
-    /// happened while the page was loading.
-    pub(super) async fn load_page(&mut self, sent_through: &Bytes) -> Result<(), RequestError> {
-        let page = self.page(sent_through).await?;
-        let mut since = Vec::new();
-        if !self.has_begun() {
-            self.position.cursor = Cursor::behind(page.receipt.position());
-        }
-        let mut time = None;
-        while is_before(self.position.cursor, page.receipt.position()) {
-            let watch_page = self.poll(Duration::ZERO).await?;
-            self.position.cursor = watch_page.reached;
-            time = Some(watch_page.time());
-            since = self.send_changes_of_sent_keys(sent_through, &page, watch_page).await;
-        }
-        self.position.loading = page.through().cloned();
-        let receipt = page.receipt;
-        let rows = page.rows.into_iter().map(|(key, value)| v1::scan_page::Row {
-            key,
-            value: Some(value.into()),
-        });
-        self.send(rows.collect(), since, time.unwrap_or_default(), &receipt)
-            .await;
-        Ok(())
-    }
-
-    /// Sends the changes to keys that the client already has (up to `sent_through`). Returns the changes to keys in
-    /// `page` that were applied after `page` was read.
-    async fn send_changes_of_sent_keys(
-        &self,
-        sent_through: &Bytes,
-        page: &CurrentPage,
-        watch_page: WatchPage,
-    ) -> Vec<Change> {
-        let (time, receipt) = (watch_page.time(), watch_page.receipt().clone());
-        let (of_sent_keys, to_come): (Vec<_>, Vec<_>) = watch_page
-            .changes
-            .into_iter()
-            .partition(|change| change.key <= *sent_through);
-        if !of_sent_keys.is_empty() {
-            self.send(Vec::new(), of_sent_keys, time, &receipt).await;
-        }
-        let of_page = |change: &Change| page.through().is_none_or(|through| change.key <= *through);
-        let newer = |change: &Change| change.position.index > page.receipt.index;
-        to_come.into_iter().filter(|c| of_page(c) && newer(c)).collect()
-    }
-
-    async fn page(&self, sent_through: &Bytes) -> Result<CurrentPage, RequestError> {
-        let (start, end) = self.range(sent_through);
+impl GroupWatcher<'_> {
+    /// Reads the next page of current values. Returns `None` if there is nothing to load, or if the slots to load have
+    /// moved. In both cases, the watch must follow the log.
+    pub(super) async fn next_page(&self) -> Result<Option<CurrentPage>, RequestError> {
+        let mut loading = self.position.loading.iter();
+        let Some((sent_through, &slots)) = loading.next() else {
+            return Ok(None);
+        };
+        let stop = loading.next().map(|(through, _)| through);
+        let (start, end) = range(self.selection, sent_through, stop);
         // Do not read an older state than the client has seen. `ask` adds the cursor's position to the request.
         let level = match self.keyspace.options.mode.may_lose_writes() {
             false => Level::Linearizable,
-            true if self.has_begun() => Level::Session,
-            true => FRESH,
+            true => Level::Session,
         };
         let query = Query::Current {
             start,
@@ -105,27 +63,80 @@ impl GroupWatcher {
             limit: PAGE_ROWS,
             max_bytes: PAGE_BYTES,
         };
-        let answered = self.ask(level, query).await?;
+        let mut read = ReadRequest::new(level, query);
+        read.slots = Some(Box::new(slots));
+        let answered = match self.ask(read).await {
+            Err(RequestError::WrongGroup { .. }) => return Ok(None),
+            answered => answered?,
+        };
         match answered.answer {
-            Answer::Rows { rows, complete } if complete || !rows.is_empty() => Ok(CurrentPage {
+            Answer::Rows { rows, complete } if complete || !rows.is_empty() => Ok(Some(CurrentPage {
+                slots,
+                through: match complete {
+                    true => stop.cloned(),
+                    false => rows.last().map(|(key, _)| key.clone()),
+                },
                 rows,
-                complete,
                 receipt: answered.receipt,
-            }),
+            })),
             other => Err(unexpected(&other)),
         }
     }
 
-    fn range(&self, sent_through: &Bytes) -> (Bytes, Bytes) {
-        let (start, end) = match &self.selection {
-            Selection::All => (Bytes::new(), Bytes::new()),
-            Selection::Prefix(prefix) => (prefix.clone(), after_prefix(prefix)),
-            Selection::Key(key) => (key.clone(), successor(key)),
-        };
-        if sent_through.is_empty() {
-            return (start, end);
+    /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which
+    /// the watch must stop, if it finds one on the way.
+    pub(super) async fn load(&mut self, page: CurrentPage) -> Result<Option<OwnershipEntry>, RequestError> {
+        let read_at = page.receipt.position();
+        while is_before(self.position.cursor, read_at) {
+            let mut polled = self.poll(Duration::ZERO).await?;
+            polled.end_at(read_at);
+            if let Some(stop) = self.deliver(polled).await {
+                return Ok(Some(stop));
+            }
         }
-        (successor(sent_through), end)
+        if self.position.cursor != Cursor::behind(read_at) {
+            // The page and the changes come from the two sides of an `async` failover. The next read reports the loss.
+            return Ok(None);
+        }
+        self.position.take_loading(page.slots);
+        if let Some(through) = page.through {
+            self.position.add_loading(through, page.slots);
+        }
+        let rows = page.rows.into_iter().map(|(key, value)| v1::scan_page::Row {
+            key,
+            value: Some(value.into()),
+        });
+        self.send(rows.collect(), Vec::new(), ReplicatedTime::default(), &page.receipt)
+            .await;
+        Ok(None)
+    }
+}
+
+impl WatchPage {
+    /// Drops everything after the entry `last`, if the poll has passed that entry.
+    fn end_at(&mut self, last: LogPosition) {
+        if !is_before(self.reached, last) && self.reached.position.epoch >= last.epoch {
+            self.changes.retain(|change| change.position.index <= last.index);
+            self.reached = Cursor::behind(last);
+            self.ownership = None;
+        }
+    }
+}
+
+/// Returns the range of the selected keys after `sent_through`, up to and including `stop`.
+fn range(selection: &Selection, sent_through: &Bytes, stop: Option<&Bytes>) -> (Bytes, Bytes) {
+    let (start, end) = match selection {
+        Selection::All => (Bytes::new(), Bytes::new()),
+        Selection::Prefix(prefix) => (prefix.clone(), after_prefix(prefix)),
+        Selection::Key(key) => (key.clone(), successor(key)),
+    };
+    let end = match stop.map(|stop| successor(stop)) {
+        Some(stop) if end.is_empty() || stop < end => stop,
+        _ => end,
+    };
+    match sent_through.is_empty() {
+        true => (start, end),
+        false => (successor(sent_through), end),
     }
 }
 

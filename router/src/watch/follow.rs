@@ -4,8 +4,11 @@
 //! the client that nothing changed, and includes a staleness bound. If a node is unreachable or cannot prove the bound,
 //! the router retries the step on another replica. If no replica serves the group for [`GROUP_TIMEOUT`], the watch
 //! ends. The client can resume it later.
+//!
+//! A [`GroupWatcher`] ends before an entry that releases or adopts slots. The watch starts a new one for the group when
+//! the [`WatchFrontier`] has passed that entry.
 
-use super::{ResponseSender, request};
+use super::request;
 use crate::dispatch::Dispatch;
 use crate::service::unexpected;
 use fulcrum_common::Keyspace;
@@ -13,12 +16,14 @@ use fulcrum_common::routing::understood;
 use fulcrum_common::wire::types::micros;
 use fulcrum_common::wire::v1;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, Query, Receipt, ReplicatedTime,
-    RequestError, Selection, WatchPosition,
+    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, OwnershipChange, Query,
+    ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition,
 };
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tonic::Status;
 
 /// Staleness bound that a replica must prove before it may report that nothing changed.
 pub(super) const FRESH: Level = Level::Bounded(Duration::from_secs(2));
@@ -32,44 +37,106 @@ const GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The part of a watch that follows one group.
-pub(super) struct GroupWatcher {
-    pub(super) dispatch: Arc<Dispatch>,
-    pub(super) keyspace: Arc<Keyspace>,
-    pub(super) group: GroupId,
-    pub(super) selection: Selection,
-    pub(super) position: WatchPosition,
-    pub(super) responses: ResponseSender,
+/// The messages of a watch to its client, and the token that they add up to.
+pub(super) struct WatchOutput {
+    pub(super) responses: mpsc::Sender<Result<v1::WatchResponse, Status>>,
+    /// Changes only together with a message, so that a message with the whole token agrees with all earlier messages.
+    pub(super) frontier: Mutex<WatchFrontier>,
 }
+
+impl WatchOutput {
+    pub(super) fn frontier(&self) -> MutexGuard<'_, WatchFrontier> {
+        self.frontier.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the queue has room for a message. Never returns if the client has disconnected.
+    async fn reserve(&self) -> mpsc::Permit<'_, Result<v1::WatchResponse, Status>> {
+        match self.responses.reserve().await {
+            Ok(permit) => permit,
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Applies `update`, which returns the groups to start. If there are any, sends the whole token to the client.
+    pub(super) async fn start(&self, update: impl FnOnce(&mut WatchFrontier) -> Vec<GroupId>) -> Vec<GroupId> {
+        let permit = self.reserve().await;
+        let mut frontier = self.frontier();
+        let groups = update(&mut frontier);
+        if !groups.is_empty() {
+            permit.send(Ok(v1::WatchResponse {
+                start: Some(frontier.token.clone().into()),
+                ..v1::WatchResponse::default()
+            }));
+        }
+        groups
+    }
+}
+
+/// The part of a watch that follows one group.
+pub(super) struct GroupWatcher<'a> {
+    pub(super) dispatch: &'a Dispatch,
+    pub(super) keyspace: &'a Arc<Keyspace>,
+    pub(super) selection: &'a Selection,
+    pub(super) output: &'a WatchOutput,
+    pub(super) group: GroupId,
+    pub(super) position: WatchPosition,
+}
+
+/// An entry that releases or adopts slots.
+pub(super) type OwnershipEntry = (LogPosition, Box<OwnershipChange>);
 
 /// The result of one poll of a group's log: the changes after the old cursor, and the new cursor.
 pub(super) struct WatchPage {
     pub(super) changes: Vec<Change>,
     pub(super) reached: Cursor,
+    /// Set if the entry at `reached` releases or adopts slots.
+    pub(super) ownership: Option<Box<OwnershipChange>>,
     time: ReplicatedTime,
     receipt: Receipt,
 }
 
-impl GroupWatcher {
-    /// Follows the group until an error ends the watch, and returns the error. Does not return when the client
-    /// disconnects: the caller must detect that.
-    pub(super) async fn run(mut self) -> RequestError {
+impl GroupWatcher<'_> {
+    /// Follows the group up to its next change of slot ownership. Returns the groups in which the watch then continues.
+    /// Does not return when the client disconnects: the caller must detect that.
+    pub(super) async fn run(mut self) -> Result<Vec<GroupId>, RequestError> {
         loop {
-            let gone_on = match self.position.loading.clone() {
-                Some(through) => self.load_page(&through).await,
-                None => self.advance().await,
+            let stop = match self.next_page().await? {
+                Some(page) => self.load(page).await?,
+                None => {
+                    let page = self.poll(WAIT).await?;
+                    self.deliver(page).await
+                }
             };
-            if let Err(error) = gone_on {
-                return error;
+            if let Some((at, change)) = stop {
+                let group = self.group;
+                return Ok(self.output.start(|frontier| frontier.arrive(group, at, *change)).await);
             }
         }
     }
 
-    async fn advance(&mut self) -> Result<(), RequestError> {
-        let page = self.poll(WAIT).await?;
-        self.position.cursor = page.reached;
-        self.send(Vec::new(), page.changes, page.time, &page.receipt).await;
-        Ok(())
+    /// Sends the changes of a poll, except those of keys that the initial load has not reached. Returns the entry
+    /// before which the watch must stop, if the poll ended at one.
+    pub(super) async fn deliver(&mut self, mut page: WatchPage) -> Option<OwnershipEntry> {
+        self.position.cursor = match (&page.ownership, page.changes.last()) {
+            (None, _) => page.reached,
+            // The token stays before the entry, so that a resumed watch finds it again.
+            (Some(_), Some(last)) => Cursor::behind(last.position),
+            (Some(_), None) => self.position.cursor,
+        };
+        if !self.position.loading.is_empty() {
+            let is_loaded = |key: &[u8]| self.position.has_loaded(key, self.keyspace.slot_of(key));
+            page.changes.retain(|change| is_loaded(&change.key));
+        }
+        if page.ownership.is_some() {
+            // A router with an older map would not know the groups that the token is about to name.
+            let newest = page.receipt.map_version.max(self.dispatch.table.view().map.version());
+            let token = &mut self.output.frontier().token;
+            token.map_version = token.map_version.max(newest);
+        }
+        if page.ownership.is_none() || !page.changes.is_empty() {
+            self.send(Vec::new(), page.changes, page.time, &page.receipt).await;
+        }
+        page.ownership.map(|change| (page.reached.position, change))
     }
 
     /// Returns the changes after the cursor.
@@ -80,11 +147,17 @@ impl GroupWatcher {
             max_bytes: WATCH_PAGE_BYTES,
             wait,
         };
-        let answered = self.ask(FRESH, Query::Changes(query)).await?;
+        let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
         match answered.answer {
-            Answer::Changes { changes, reached, time } => Ok(WatchPage {
+            Answer::Changes {
                 changes,
                 reached,
+                time,
+                ownership,
+            } => Ok(WatchPage {
+                changes,
+                reached,
+                ownership,
                 time,
                 receipt: answered.receipt,
             }),
@@ -94,24 +167,20 @@ impl GroupWatcher {
 
     /// Retries a read until it succeeds, fails with a non-retryable error, or the group has been unavailable for
     /// `GROUP_TIMEOUT`.
-    pub(super) async fn ask(&self, level: Level, query: Query) -> Result<Answered, RequestError> {
+    pub(super) async fn ask(&self, mut read: ReadRequest) -> Result<Answered, RequestError> {
+        read.seen = (self.position.cursor != Cursor::default()).then_some(self.position.cursor.position);
         let began = Instant::now();
         let mut pause = PAUSE_MIN;
         loop {
+            self.check_map(read.slots.as_deref())?;
             let started = Instant::now();
-            let mut request = request(&self.keyspace, self.group, level, query.clone(), started + ROUND);
-            if let (fulcrum_types::Operation::Read(read), true) = (&mut request.operation, self.has_begun()) {
-                read.seen = Some(self.position.cursor.position);
-            }
+            let request = request(self.keyspace, self.group, read.clone(), started + ROUND);
             let reply = self.dispatch.run_uncounted(&request, started).await;
             let error = match reply.and_then(understood) {
                 Ok(answered) => return Ok(answered),
                 Err(error) => error,
             };
-            if self.dispatch.table.view().map.keyspace(self.keyspace.id).is_none() {
-                let keyspace = self.keyspace.name.clone();
-                return Err(RequestError::UnknownKeyspace { keyspace });
-            }
+            self.check_map(read.slots.as_deref())?;
             let may_pass = matches!(
                 error.action(),
                 ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome
@@ -125,9 +194,28 @@ impl GroupWatcher {
         }
     }
 
-    /// Returns whether the watch already has a position in the log.
-    pub(super) fn has_begun(&self) -> bool {
-        self.position.cursor != Cursor::default()
+    /// Fails if the cluster map no longer has the keyspace or the group. Fails with `WrongGroup` if the map assigns one
+    /// of `slots` to another group.
+    fn check_map(&self, slots: Option<&SlotSet>) -> Result<(), RequestError> {
+        let view = self.dispatch.table.view();
+        let Some(keyspace) = view.map.keyspace(self.keyspace.id) else {
+            let keyspace = self.keyspace.name.clone();
+            return Err(RequestError::UnknownKeyspace { keyspace });
+        };
+        if view.map.is_removed(self.group) {
+            let after = self.position.cursor.position;
+            return Err(RequestError::Compacted {
+                group: self.group,
+                after,
+                // The log reached at least one entry further: it released the last slots.
+                kept_after: after.index.next(),
+            });
+        }
+        if slots.is_some_and(|slots| !slots.is_subset(&keyspace.slots.set_of(self.group))) {
+            let map_version = view.map.version();
+            return Err(RequestError::WrongGroup { map_version });
+        }
+        Ok(())
     }
 
     /// Sends a message to the client. Blocks while the client has not read earlier messages, which limits the speed of
@@ -154,18 +242,10 @@ impl GroupWatcher {
             replica: receipt.replica.0,
             map_version: receipt.map_version.0,
         };
-        if self.responses.send(Ok(response)).await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-}
-
-impl WatchPage {
-    pub(super) fn time(&self) -> ReplicatedTime {
-        self.time
-    }
-
-    pub(super) fn receipt(&self) -> &Receipt {
-        &self.receipt
+        let permit = self.output.reserve().await;
+        let token = &mut self.output.frontier().token;
+        token.map_version = token.map_version.max(receipt.map_version);
+        token.groups.insert(self.group, self.position.clone());
+        permit.send(Ok(response));
     }
 }

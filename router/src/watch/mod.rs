@@ -13,33 +13,31 @@
 //! The watch token contains the whole state of a watch. The first message contains the positions of all groups. Each
 //! later message contains the new position of one group.
 //!
+//! **Slot moves.** The changes of a key stay in order when its slot moves to another group. [`WatchFrontier`] decides
+//! when the watch switches groups. The router then sends the whole token again.
+//!
 //! **Not implemented.**
 //!
-//! - Moving slots between groups: the watch will have to switch from the source group to the destination group.
 //! - Sharing a group's log between several watches of a router: each watch reads it separately.
 //! - Tracing a watch beyond its opening.
 
 mod current;
 mod follow;
+mod start;
 
 use crate::dispatch::RoutedRequest;
 use crate::metrics::{Metrics, cause};
-use crate::service::{KvService, unexpected};
-use bytes::Bytes;
-use follow::{FRESH, GroupWatcher};
+use crate::service::KvService;
+use follow::{GroupWatcher, WatchOutput};
 use fulcrum_common::Keyspace;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{
-    Answer, ChangesQuery, Cursor, GroupId, Level, Operation, Query, ReadRequest, RequestError, Selection, TraceContext,
-    WatchPosition, WatchToken,
+    GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier, WatchToken,
 };
 use futures::StreamExt;
-use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -47,8 +45,6 @@ use tonic::Status;
 
 /// Maximum number of messages queued for a client. The per-group tasks block while the queue is full.
 const AHEAD: usize = 4;
-
-type ResponseSender = mpsc::Sender<Result<v1::WatchResponse, Status>>;
 
 /// Limits the total number of groups followed by this router's watches.
 #[derive(Clone)]
@@ -63,12 +59,11 @@ impl WatchLimiter {
     }
 
     fn admit(&self, groups: usize) -> Result<WatchedGroupsGuard, RequestError> {
-        let groups = i64::try_from(groups).unwrap_or(i64::MAX);
-        self.metrics.watched_groups.add(groups);
-        let watched_groups = WatchedGroupsGuard {
+        let mut watched_groups = WatchedGroupsGuard {
             metrics: self.metrics.clone(),
-            groups,
+            groups: 0,
         };
+        watched_groups.set(groups);
         if self.metrics.watched_groups.get() > i64::from(self.groups_max) {
             return Err(RequestError::Overloaded);
         }
@@ -80,6 +75,15 @@ impl WatchLimiter {
 struct WatchedGroupsGuard {
     metrics: Arc<Metrics>,
     groups: i64,
+}
+
+impl WatchedGroupsGuard {
+    /// Changes the number of groups. A running watch may exceed the limit when it follows slots to new groups.
+    fn set(&mut self, groups: usize) {
+        let groups = i64::try_from(groups).unwrap_or(i64::MAX);
+        self.metrics.watched_groups.add(groups - self.groups);
+        self.groups = groups;
+    }
 }
 
 impl Drop for WatchedGroupsGuard {
@@ -108,23 +112,38 @@ pub(crate) async fn open(
     }
     let keyspace = service.keyspace(&request.keyspace)?;
     let selection = selection(request.keys);
-    let groups = groups(service, &keyspace, &selection);
-    let watched_groups = service.watches.admit(groups.len())?;
-    let positions = match (from, request.include_current) {
-        (Some(token), _) => positions_of(token, &groups)?,
-        (None, true) => groups.iter().map(|group| (*group, to_load())).collect(),
-        (None, false) => positions_now(service, &keyspace, &groups, until, asked_by).await?,
+    let watched_groups = service.watches.admit(start::owners(&keyspace, &selection).len())?;
+    let (keyspace, mut token) = match from {
+        Some(token) => {
+            let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
+            (keyspace, token)
+        }
+        None => {
+            let new = start::NewWatch {
+                service,
+                name: &request.keyspace,
+                selection: &selection,
+                include_current: request.include_current,
+                until,
+                asked_by,
+            };
+            new.token().await?
+        }
     };
+    let slot = match &selection {
+        Selection::Key(key) if token.groups.len() == 1 => Some(keyspace.slot_of(key)),
+        _ => None,
+    };
+    token.slot = slot;
     let (responses, stream) = mpsc::channel(AHEAD);
+    let frontier = Mutex::new(WatchFrontier::new(token, slot));
     let watch = Watch {
         service: service.clone(),
         keyspace,
         selection,
-        positions,
-        responses,
-        _watched_groups: watched_groups,
+        output: WatchOutput { responses, frontier },
     };
-    tokio::spawn(watch.run(ends));
+    tokio::spawn(watch.run(ends, watched_groups));
     Ok(ReceiverStream::new(stream))
 }
 
@@ -138,78 +157,18 @@ fn selection(keys: Option<v1::watch_request::Keys>) -> Selection {
     }
 }
 
-/// Returns the groups that can contain changes of the selection.
-fn groups(service: &KvService, keyspace: &Keyspace, selection: &Selection) -> Vec<GroupId> {
-    match selection {
-        Selection::Key(key) => vec![keyspace.group_of(key)],
-        Selection::All | Selection::Prefix(_) => {
-            let view = service.dispatch.table.view();
-            view.map.groups_of(keyspace.id).collect()
-        }
-    }
-}
-
-fn to_load() -> WatchPosition {
-    WatchPosition {
-        cursor: Cursor::default(),
-        loading: Some(Bytes::new()),
-    }
-}
-
-fn positions_of(mut token: WatchToken, groups: &[GroupId]) -> Result<BTreeMap<GroupId, WatchPosition>, RequestError> {
-    let known = groups.iter().map(|group| match token.groups.remove(group) {
-        Some(position) => Ok((*group, position)),
-        None => Err(RequestError::Invalid {
-            reason: format!(
-                "the watch token has no position for group {group}; use a token from a watch on the same keyspace \
-                 and keys"
-            ),
-        }),
-    });
-    known.collect()
-}
-
-/// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write that
-/// was acknowledged before this call.
-async fn positions_now(
-    service: &KvService,
-    keyspace: &Arc<Keyspace>,
-    groups: &[GroupId],
-    until: Instant,
-    asked_by: Option<TraceContext>,
-) -> Result<BTreeMap<GroupId, WatchPosition>, RequestError> {
-    let level = match keyspace.options.mode.may_lose_writes() {
-        false => Level::Linearizable,
-        true => FRESH,
-    };
-    let asked = groups.iter().map(|group| async move {
-        let query = ChangesQuery {
-            after: None,
-            selection: Selection::All,
-            max_bytes: 1,
-            wait: Duration::ZERO,
-        };
-        let request = request(keyspace, *group, level, Query::Changes(query), until);
-        let answered = service.dispatch.ask(request, asked_by).await?;
-        match answered.answer {
-            Answer::Changes { reached: cursor, .. } => Ok((*group, WatchPosition { cursor, loading: None })),
-            other => Err(unexpected(&other)),
-        }
-    });
-    Ok(try_join_all(asked).await?.into_iter().collect())
-}
-
 /// Creates a read for a watch. It goes to the primary first, whatever its level.
-fn request(keyspace: &Arc<Keyspace>, group: GroupId, level: Level, query: Query, until: Instant) -> RoutedRequest {
+fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: Instant) -> RoutedRequest {
     RoutedRequest {
         keyspace: keyspace.clone(),
         group,
-        operation: Operation::Read(ReadRequest::new(level, query)),
+        operation: Operation::Read(read),
         kind: RequestKind::ReadAtPrimary(Level::Linearizable),
         name: "watch",
         until,
         passthrough: false,
         in_doubt: false,
+        session: None,
     }
 }
 
@@ -217,13 +176,11 @@ struct Watch {
     service: KvService,
     keyspace: Arc<Keyspace>,
     selection: Selection,
-    positions: BTreeMap<GroupId, WatchPosition>,
-    responses: ResponseSender,
-    _watched_groups: WatchedGroupsGuard,
+    output: WatchOutput,
 }
 
 impl Watch {
-    async fn run(self, ends: Option<Instant>) {
+    async fn run(self, ends: Option<Instant>, mut watched_groups: WatchedGroupsGuard) {
         let metrics = self.service.dispatch.metrics.clone();
         let name = self.keyspace.name.clone();
         let open = metrics.watch_begins(&name);
@@ -233,9 +190,9 @@ impl Watch {
                 None => std::future::pending().await,
             }
         };
-        let responses = self.responses.clone();
+        let responses = &self.output.responses;
         let (cause, error) = tokio::select! {
-            error = self.follow_all() => (cause(&error), Some(error)),
+            error = self.follow_all(&mut watched_groups) => (cause(&error), Some(error)),
             () = time_up => (cause(&RequestError::DeadlineExceeded), Some(RequestError::DeadlineExceeded)),
             () = responses.closed() => ("client", None),
             // The client resumes on another router from its last token.
@@ -250,57 +207,34 @@ impl Watch {
     }
 
     /// Follows all groups until one of them fails, and returns the error.
-    async fn follow_all(&self) -> RequestError {
-        let start = WatchToken {
-            map_version: self.service.dispatch.table.view().map.version(),
-            groups: self.positions.clone(),
-        };
-        let first = v1::WatchResponse {
-            start: Some(start.into()),
-            ..v1::WatchResponse::default()
-        };
-        if self.responses.send(Ok(first)).await.is_err() {
-            return std::future::pending().await;
-        }
-        let followers = self.positions.iter().map(|(group, position)| {
-            let group_watcher = GroupWatcher {
-                dispatch: self.service.dispatch.clone(),
-                keyspace: self.keyspace.clone(),
-                group: *group,
-                selection: self.selection.clone(),
-                position: position.clone(),
-                responses: self.responses.clone(),
+    async fn follow_all(&self, watched_groups: &mut WatchedGroupsGuard) -> RequestError {
+        let all = |frontier: &mut WatchFrontier| frontier.token.groups.keys().copied().collect();
+        let mut starting = self.output.start(all).await;
+        let mut followers = FuturesUnordered::new();
+        loop {
+            watched_groups.set(self.output.frontier().token.groups.len());
+            followers.extend(starting.into_iter().map(|group| self.watcher(group).run()));
+            starting = match followers.next().await {
+                Some(Ok(groups)) => groups,
+                Some(Err(error)) => return error,
+                None => {
+                    let reason = "the watch token lacks a group from which slots have moved; use a token from a watch \
+                                  on the same keyspace and keys";
+                    return RequestError::Invalid { reason: reason.into() };
+                }
             };
-            group_watcher.run()
-        });
-        let mut followers: FuturesUnordered<_> = followers.collect();
-        match followers.next().await {
-            Some(error) => error,
-            None => RequestError::UnknownKeyspace {
-                keyspace: self.keyspace.name.clone(),
-            },
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use fulcrum_types::LogPosition;
-
-    #[test]
-    fn a_watch_token_needs_a_position_for_every_group() {
-        let position = WatchPosition {
-            cursor: Cursor::behind(LogPosition::new(1, 5)),
-            loading: None,
-        };
-        let token = WatchToken {
-            groups: [(GroupId(1), position.clone()), (GroupId(2), to_load())].into(),
-            ..WatchToken::default()
-        };
-        let one = positions_of(token.clone(), &[GroupId(1)]).unwrap();
-        assert_eq!(one, [(GroupId(1), position)].into());
-        let refused = positions_of(token, &[GroupId(2), GroupId(3)]).unwrap_err();
-        assert!(refused.to_string().contains("group g3"), "{refused}");
+    fn watcher(&self, group: GroupId) -> GroupWatcher<'_> {
+        let position = self.output.frontier().token.groups.get(&group).cloned();
+        GroupWatcher {
+            dispatch: &self.service.dispatch,
+            keyspace: &self.keyspace,
+            selection: &self.selection,
+            output: &self.output,
+            group,
+            position: position.unwrap_or_default(),
+        }
     }
 }

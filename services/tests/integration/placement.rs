@@ -56,6 +56,8 @@ async fn start(world: &mut World) {
         "2s",
         "--rebalance-interval",
         "300ms",
+        "--rebalance-after",
+        "0s",
         "--failover-cooldown",
         "1s",
     ];

@@ -42,6 +42,7 @@ impl KeyValueService {
                 match self.check_write_requests(node, &requests) {
                     Ok(()) => {
                         node.requests.insert(id, self.id, deadline);
+                        self.count_writes(now.mono, &requests);
                         // Encode the writes into a new buffer. The received buffer holds a whole batch of requests, and
                         // a log entry that shared it would keep the whole batch in memory.
                         self.queue(id, now.mono, encode_writes(&requests), false);
@@ -58,9 +59,14 @@ impl KeyValueService {
                 let arrival = Arrival { id, now, deadline };
                 self.admit_cut(node, &arrival, operation)
             }
-            Operation::Outcome(key) => {
+            Operation::Move(operation) => self.admit_move(node, &Arrival { id, now, deadline }, *operation),
+            Operation::Outcome { key, slot } => {
+                if let Err(error) = self.check_slot(node, slot) {
+                    node.reply(id, Err(error));
+                    return Ok(());
+                }
                 let level = self.mode().level_of_writes();
-                let read = Read::new(now.mono, deadline, level, Vec::new(), ReadKind::Outcome(key));
+                let read = Read::new(now.mono, deadline, level, Vec::new(), ReadKind::Outcome(key, slot));
                 self.admitted_read(node, now, id, read)
             }
         }
@@ -78,9 +84,11 @@ impl KeyValueService {
             level,
             acceptable,
             seen,
+            slots,
             mut query,
         } = request;
-        if let Err(error) = self.check_query(node, &mut query) {
+        let mapped = slots.as_deref().map_or(Ok(()), |slots| self.check_slots(node, slots));
+        if let Err(error) = mapped.and_then(|()| self.check_query(node, &mut query)) {
             node.reply(id, Err(error));
             return Ok(());
         }
@@ -89,7 +97,7 @@ impl KeyValueService {
             _ => None,
         };
         let mut read = Read::new(now.mono, deadline, level, acceptable, ReadKind::Query(query));
-        read.seen = seen;
+        (read.seen, read.slots) = (seen, slots);
         if let Some(step) = step {
             return self.admit_poll(node, now, id, read, step);
         }
@@ -122,7 +130,10 @@ impl KeyValueService {
             Query::Changes(step) => {
                 if let Selection::Key(key) = &step.selection {
                     validate_key(key)?;
-                    self.check_owner(node, key)?;
+                    // A poll with a cursor reads the log, which still has the changes of slots that have left.
+                    if step.after.is_none() {
+                        self.check_owner(node, key)?;
+                    }
                 }
                 step.max_bytes = step.max_bytes.clamp(1, MAX_CHANGES_BYTES);
             }
@@ -180,14 +191,9 @@ impl KeyValueService {
         Ok(())
     }
 
-    /// Checks that the group owns the key's slot. The sender may have used an older cluster map.
+    /// Runs [`KeyValueService::check_slot`] for the slot of a key.
     pub(super) fn check_owner(&self, node: &NodeContext, key: &Bytes) -> Result<(), RequestError> {
-        if self.keyspace.group_of(key) == self.id {
-            return Ok(());
-        }
-        Err(RequestError::WrongGroup {
-            map_version: node.map_version(),
-        })
+        self.check_slot(node, self.keyspace.slot_of(key))
     }
 }
 

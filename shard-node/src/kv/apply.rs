@@ -39,6 +39,7 @@ fn limits(keyspace: &Keyspace) -> Limits {
     Limits {
         retention: keyspace.options.idempotency_retention,
         tombstones: keyspace.options.tombstone_retention,
+        partitioning: keyspace.options.partitioning(),
         ..Limits::default()
     }
 }
@@ -67,6 +68,7 @@ impl KeyValueService {
             if let ApplyOutcome::Cut(answer) = &outcome {
                 self.note_cut(node, now.mono, &entry, answer);
             }
+            self.note_move(node, now, &outcome);
             self.applied_one(node, now, &entry, outcome);
             if self.machine.has_events() {
                 self.on_transaction_events(node, now);

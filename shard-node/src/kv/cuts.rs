@@ -163,6 +163,7 @@ impl KeyValueService {
             &snapshot.state,
             self.id,
             snapshot.generation,
+            self.keyspace.options.partitioning(),
             snapshot.point.time,
             start,
             max_bytes,

@@ -241,6 +241,7 @@ impl KeyValueService {
             }
             let decide = Decide {
                 id,
+                home_slot: None,
                 fingerprint: Some(promise.fingerprint),
                 cause: AbortCause::Abandoned,
             };

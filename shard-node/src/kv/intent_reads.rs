@@ -75,7 +75,9 @@ impl KeyValueService {
         }
         let seen = match read.tried() {
             Level::Eventual => return Ok(FoundIntents::default()),
-            Level::Session => read.seen.map_or(u64::MAX, |seen| seen.index.0),
+            Level::Session => read
+                .seen
+                .map_or(u64::MAX, |seen| self.machine.version_bases().version_at(seen.index).0),
             Level::Linearizable | Level::Bounded(_) => u64::MAX,
         };
         let mut found = match (&read.kind, answer) {
@@ -91,6 +93,9 @@ impl KeyValueService {
             _ => Vec::new(),
         };
         found.retain(|(_, intent)| intent.becomes.version.0 <= seen);
+        if let Some(slots) = &read.slots {
+            found.retain(|(spot, _)| !matches!(spot, Spot::Row(key) if !slots.contains(self.keyspace.slot_of(key))));
+        }
         Ok(FoundIntents(found))
     }
 

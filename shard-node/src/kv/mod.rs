@@ -20,10 +20,12 @@ mod apply;
 mod calls;
 mod cuts;
 mod expiry_tick;
+mod hot_slots;
 mod in_doubt;
 mod intent_reads;
 mod lock_queue;
 mod lock_waits;
+mod moves;
 mod pending_reads;
 mod planted;
 mod read_table;
@@ -54,9 +56,10 @@ use expiry_tick::ExpiryTicker;
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::{Input, Message};
 use fulcrum_types::{
-    GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, StalenessBasis,
+    GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, SlotSet, StalenessBasis,
     TransactionId,
 };
+use hot_slots::HotSlots;
 use read_table::Reads;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
@@ -66,6 +69,10 @@ use write_table::{Acknowledged, Writes};
 pub(crate) struct KeyValueService {
     id: GroupId,
     keyspace: Arc<Keyspace>,
+    /// The slots that `keyspace` assigns to this group.
+    mapped_slots: SlotSet,
+    /// The earliest time of the next [`KeyValueService::repair_slots`].
+    next_repair: Mono,
     log: ReplicatedLog,
     machine: StateMachine,
     writes: Writes,
@@ -75,6 +82,7 @@ pub(crate) struct KeyValueService {
     /// Pinned snapshots that backups read.
     cuts: Cuts,
     transactions: TransactionTasks,
+    hot_slots: HotSlots,
 }
 
 /// One tick of the node.
@@ -104,6 +112,8 @@ impl KeyValueService {
     pub(crate) fn new(keyspace: Arc<Keyspace>, log: ReplicatedLog, machine: StateMachine) -> Self {
         Self {
             id: log.id(),
+            mapped_slots: keyspace.slots.set_of(log.id()),
+            next_repair: Mono::default(),
             keyspace,
             log,
             machine,
@@ -113,6 +123,7 @@ impl KeyValueService {
             expiry: ExpiryTicker::default(),
             cuts: Cuts::default(),
             transactions: TransactionTasks::default(),
+            hot_slots: HotSlots::default(),
         }
     }
 
@@ -127,6 +138,7 @@ impl KeyValueService {
         let disk_healthy = tick.disk_healthy;
         self.control(node, now, Input::Tick { disk_healthy })?;
         self.tick_transactions(node, now);
+        self.repair_slots(node, now.mono);
         if expiry_tick::has_turn(tick.number, self.id, tick.replicas) {
             self.tick_expiry(node, now)?;
         }

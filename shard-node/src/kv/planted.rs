@@ -10,6 +10,14 @@ use fulcrum_types::{
     Answer, CommittedPart, Decision, GroupId, Index, PrepareRequest, TransactionAnswer, Version, Vote,
 };
 
+#[cfg(feature = "planted-bugs")]
+impl super::state_machine::StateMachine {
+    /// Plants a bug in a state machine that runs without a node.
+    pub fn plant(&mut self, bug: Bug) {
+        self.bugs.plant(bug);
+    }
+}
+
 impl KeyValueService {
     /// Applies planted bugs to a request's command: alters the command, or saves it for
     /// [`KeyValueService::early_answer`].

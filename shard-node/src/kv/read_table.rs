@@ -6,7 +6,8 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_replication::ReadPermit;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, Query, ReadCheck, RequestError, Role, TransactionId,
+    Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, ReadCheck, RequestError, Role,
+    Slot, SlotSet, TransactionId,
 };
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,16 +15,22 @@ use std::collections::{BTreeSet, HashMap};
 #[derive(Debug)]
 pub(super) enum ReadKind {
     Query(Query),
-    /// The outcome of an earlier write.
-    Outcome(IdempotencyKey),
+    /// The outcome of an earlier write to a key in this slot.
+    Outcome(IdempotencyKey, Slot),
+    /// A page of a slot move.
+    Pull {
+        id: MoveId,
+        pull: Box<Pull>,
+        budget: u32,
+    },
     Transactional(TransactionRead),
 }
 
 /// A read that is part of the transaction protocol.
 #[derive(Debug)]
 pub(super) enum TransactionRead {
-    /// The state of a transaction.
-    LookUp(TransactionId),
+    /// The state of a transaction. If a slot is given, the group must serve it.
+    LookUp(TransactionId, Option<Slot>),
     /// Values with their versions.
     Observe { begun_at_ms: u64, keys: Vec<Bytes> },
     /// Checks whether the transaction's earlier reads are still valid.
@@ -43,6 +50,8 @@ pub(super) struct Read {
     pub(super) acceptable: Vec<Level>,
     /// The newest position that the client's session has seen.
     pub(super) seen: Option<LogPosition>,
+    /// The slots that the sender expects the group to serve.
+    pub(super) slots: Option<Box<SlotSet>>,
     pub(super) kind: ReadKind,
     /// Whether the read ignores intents. Set once this group has resolved all committed transactions that the read must
     /// see.
@@ -64,6 +73,7 @@ impl Read {
             level,
             acceptable,
             seen: None,
+            slots: None,
             kind,
             past_intents: false,
             choice: 0,

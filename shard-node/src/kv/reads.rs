@@ -10,6 +10,7 @@
 
 use super::KeyValueService;
 use super::intent_reads::FoundIntents;
+use super::moves::move_answer;
 use super::read_table::{EvaluatedRead, Read, ReadKind, TransactionRead, is_legal};
 use crate::bugs::Bug;
 use crate::event::RequestId;
@@ -48,7 +49,7 @@ impl KeyValueService {
         is_legal(read.tried(), self.mode())
             || matches!(
                 read.kind,
-                ReadKind::Transactional(TransactionRead::LookUp(_) | TransactionRead::List { .. })
+                ReadKind::Transactional(TransactionRead::LookUp(..) | TransactionRead::List { .. })
             )
     }
 
@@ -63,8 +64,8 @@ impl KeyValueService {
     pub(super) fn ask_permit(&mut self, id: RequestId, mut read: Read) {
         let wanted = match read.tried() {
             // Returning the outcome of an earlier write amounts to acknowledging that write. Only a primary with a
-            // valid lease may do that, even in `async`.
-            _ if matches!(read.kind, ReadKind::Outcome(_)) => ReadWanted::Linearizable,
+            // valid lease may do that, even in `async`. A page of a slot move must include every earlier step.
+            _ if matches!(read.kind, ReadKind::Outcome(..) | ReadKind::Pull { .. }) => ReadWanted::Linearizable,
             Level::Linearizable => ReadWanted::Linearizable,
             Level::Bounded(bound) => ReadWanted::Bounded(bound),
             Level::Session => ReadWanted::Session(read.seen),
@@ -163,7 +164,7 @@ impl KeyValueService {
         read: Read,
         permit: ReadPermit,
     ) -> Result<(), ReplicaFault> {
-        let mut answer = match self.contradiction(node, &read) {
+        let mut answer = match self.contradiction(node, &read).or_else(|| self.unserved(node, &read)) {
             Some(error) => Err(error),
             // The replication mode changed while the read waited, and the new mode does not support the read's level.
             None if !self.offers(&read) => Err(self.illegal_level(&read)),
@@ -174,7 +175,8 @@ impl KeyValueService {
             Err(_) => FoundIntents::default(),
         };
         let index = match &answer {
-            Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) => index_of(outcomes),
+            // After a slot move, a version no longer reveals the index of its entry.
+            Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if !self.machine.has_moved() => index_of(outcomes),
             _ => None,
         };
         let index = index.unwrap_or(self.applied().index);
@@ -195,7 +197,11 @@ impl KeyValueService {
     fn look_up(&mut self, node: &NodeContext, read: &Read) -> Result<Result<Answer, RequestError>, ReplicaFault> {
         Ok(match &read.kind {
             ReadKind::Transactional(wanted) => self.read_for_transaction(node, read.arrived, wanted)?,
-            ReadKind::Outcome(key) => Ok(Answer::Outcome(self.machine.outcome(&node.io.store, key)?)),
+            ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(&node.io.store, key, *slot)?)),
+            ReadKind::Pull { id, pull, budget } => {
+                let state = self.machine.pull(&node.io.store, *id, pull, *budget)?;
+                Ok(move_answer(node, read.arrived, state))
+            }
             ReadKind::Query(Query::Get { keys, .. }) => self.get(node, keys)?,
             ReadKind::Query(Query::Changes(query)) => self.changes(node, query)?,
             ReadKind::Query(
@@ -212,9 +218,14 @@ impl KeyValueService {
                     max_bytes,
                 },
             ) => {
-                let found = self
-                    .machine
-                    .scan(&node.io.store, start, end, *limit as usize, *max_bytes as usize)?;
+                let found = self.machine.scan(
+                    &node.io.store,
+                    start,
+                    end,
+                    *limit as usize,
+                    *max_bytes as usize,
+                    self.scanned_slots(read).as_ref(),
+                )?;
                 Ok(Answer::Rows {
                     rows: found.rows,
                     complete: found.complete,
@@ -321,6 +332,7 @@ impl KeyValueService {
             return;
         }
         let result = answer.map(|answer| {
+            self.count_read(now.mono, &read.kind, &answer);
             let mut receipt = self.receipt(node, at, read.arrived, now.mono);
             receipt.role = role;
             receipt.asked = read.level;

@@ -25,6 +25,7 @@ impl KeyValueService {
             missing_voters: self.log.last_status().missing_voters.clone(),
             core: self.log.status(now),
             size: self.machine.applied().size,
+            traffic: self.hot_slots.traffic(now.mono),
             transactions: TransactionsStatus {
                 in_doubt: self.transactions.in_doubt.len(),
                 oldest: self.transactions.in_doubt.oldest(now.mono),
@@ -101,6 +102,9 @@ impl KeyValueService {
                 min_in_sync,
                 mode_change,
             });
+        }
+        if !Arc::ptr_eq(&self.keyspace, &keyspace) {
+            self.mapped_slots = keyspace.slots.set_of(self.id);
         }
         self.keyspace = keyspace;
     }

@@ -34,7 +34,7 @@ impl KeyValueService {
         };
         let level = match &read {
             // A decision never changes, so any replica that knows it may report it.
-            TransactionRead::LookUp(id) if self.is_decided(node, *id)? => Level::Eventual,
+            TransactionRead::LookUp(id, _) if self.is_decided(node, *id)? => Level::Eventual,
             _ => Level::Linearizable,
         };
         let kind = ReadKind::Transactional(read);
@@ -86,7 +86,11 @@ impl KeyValueService {
                 check(&mut reads.iter().map(|read| &read.key))?;
                 (TransactionRead::Validate { begun_at_ms, reads }, None)
             }
-            TransactionOperation::LookUp(id) => (TransactionRead::LookUp(id), None),
+            TransactionOperation::LookUp(id) => (TransactionRead::LookUp(id, None), None),
+            TransactionOperation::LookUpBySlot { id, home_slot } => {
+                self.check_slot(node, home_slot)?;
+                (TransactionRead::LookUp(id, Some(home_slot)), None)
+            }
             TransactionOperation::List { limit } => (TransactionRead::List { limit }, None),
             other => return Err(invalid(format!("internal error: {} is not a read", other.name()))),
         })
@@ -105,7 +109,11 @@ impl KeyValueService {
         read: &TransactionRead,
     ) -> Result<Result<Answer, RequestError>, ReplicaFault> {
         let answer = match read {
-            TransactionRead::LookUp(id) => match self.machine.state_of(&node.io.store, *id)? {
+            TransactionRead::LookUp(id, slot) => match self.machine.state_of(&node.io.store, *id)? {
+                // The slot may have moved here from the home group. The transaction then ends as an abort there.
+                Some(TransactionState::Promised { .. }) if slot.is_some() && self.machine.has_moved() => {
+                    Err(RequestError::SlotMoving)
+                }
                 Some(state) => Ok(TransactionAnswer::State(state)),
                 None => Err(not_its_home(*id)),
             },

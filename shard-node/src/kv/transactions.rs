@@ -57,6 +57,7 @@ impl KeyValueService {
                 return Ok(());
             }
             TransactionOperation::LookUp(_)
+            | TransactionOperation::LookUpBySlot { .. }
             | TransactionOperation::Read { .. }
             | TransactionOperation::Validate { .. }
             | TransactionOperation::List { .. } => return self.admit_transaction_read(node, arrival, operation),
@@ -76,7 +77,10 @@ impl KeyValueService {
                 },
                 request,
             }),
-            TransactionOperation::Decide(decide) => Ok(Command::Decide(decide)),
+            TransactionOperation::Decide(decide) => {
+                let served = decide.home_slot.map_or(Ok(()), |slot| self.check_slot(node, slot));
+                served.map(|()| Command::Decide(decide))
+            }
             TransactionOperation::Resolve(all) => self.check_resolve(node, &all).map(|()| {
                 for resolution in &all {
                     self.remember_verdict(resolution.id, resolution.verdict);
@@ -87,6 +91,11 @@ impl KeyValueService {
         };
         match command {
             Ok(command) => {
+                match &command {
+                    Command::Transact { request, .. } => self.count_part(arrival.now.mono, &request.part),
+                    Command::Prepare { request, .. } => self.count_part(arrival.now.mono, &request.part),
+                    _ => {}
+                }
                 node.requests.insert(arrival.id, self.id, arrival.deadline);
                 self.queue(arrival.id, arrival.now.mono, command.encode(), ends_doubt);
             }
@@ -212,6 +221,7 @@ impl KeyValueService {
             command: command.encode(),
             ends_doubt: true,
             transactional: true,
+            protected: false,
         });
     }
 

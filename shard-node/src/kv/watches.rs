@@ -13,17 +13,22 @@
 //! **Transactions.** A watch sees the changes of a cross-group transaction at the entry that resolves the transaction
 //! in this group, because that entry makes them visible.
 //!
+//! **Slot moves.** A response ends at an entry that releases or adopts slots, whatever the poll selects. It ends before
+//! that entry's changes of keys, because they can concern the adopted slots. Imports and purges make no changes. A
+//! poll fails with `Compacted` at an entry that corrects the owned slots after a forced start.
+//!
 //! **Log retention.** A watched group keeps more log on disk than replication needs, for watchers that are slow or
 //! reconnect. A group without watches keeps no extra log.
 
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind};
 use crate::event::RequestId;
-use crate::kv::state_machine::{ApplyError, changes_of};
+use crate::kv::state_machine::{ApplyError, changes_of, ownership_change_of, resets_slots};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use fulcrum_types::{
-    Answer, Change, ChangeKind, ChangesQuery, Cursor, Index, Mono, Now, Query, ReplicatedTime, RequestError,
+    Answer, Change, ChangeKind, ChangesQuery, Cursor, Index, Mono, Now, OwnershipChange, Query, ReplicatedTime,
+    RequestError,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,6 +113,10 @@ struct FoundChanges {
     reached: Cursor,
     /// Replicated time of the last entry searched.
     time: ReplicatedTime,
+    /// Set if the search stopped because the entry at `reached` released or adopted slots.
+    ownership: Option<Box<OwnershipChange>>,
+    /// The entry after `reached`, if no watch may pass it. See [`resets_slots`].
+    reset_at: Option<Index>,
 }
 
 impl KeyValueService {
@@ -146,7 +155,8 @@ impl KeyValueService {
         }
     }
 
-    fn count_as_watched(&mut self, node: &NodeContext, now: Now) {
+    /// Makes the group retain extra log for watches, for the next `watched_for`.
+    pub(super) fn count_as_watched(&mut self, node: &NodeContext, now: Now) {
         if self.watches.watched_until.is_none() {
             self.log.keep_for_watches(node.settings.watch_log_bytes);
         }
@@ -195,7 +205,7 @@ impl KeyValueService {
             ..poll.query.clone()
         };
         let found = self.find(node, after, &first_only)?;
-        if !found.changes.is_empty() {
+        if !found.changes.is_empty() || found.ownership.is_some() || found.reset_at.is_some() {
             return self.read_changes(node, now, id, poll);
         }
         poll.examined = found.reached.position.index;
@@ -229,6 +239,7 @@ impl KeyValueService {
                 changes: Vec::new(),
                 reached: Cursor::behind(applied.position),
                 time: applied.time,
+                ownership: None,
             }));
         };
         if first_of(after) <= self.log.kept_after() {
@@ -238,17 +249,32 @@ impl KeyValueService {
                 kept_after: self.log.kept_after(),
             }));
         }
-        let FoundChanges { changes, reached, time } = self.find(node, after, query)?;
-        Ok(Ok(Answer::Changes { changes, reached, time }))
+        let found = self.find(node, after, query)?;
+        if let (Some(kept_after), true) = (found.reset_at, found.changes.is_empty()) {
+            return Ok(Err(RequestError::Compacted {
+                group: self.id,
+                after: after.position,
+                kept_after,
+            }));
+        }
+        Ok(Ok(Answer::Changes {
+            changes: found.changes,
+            reached: found.reached,
+            time: found.time,
+            ownership: found.ownership,
+        }))
     }
 
-    /// Searches the log after a cursor. Stops when the response is full or the bounds of one search are reached.
+    /// Searches the log after a cursor. Stops when the response is full, when the bounds of one search are reached, or
+    /// at a change of slot ownership.
     fn find(&self, node: &NodeContext, after: Cursor, query: &ChangesQuery) -> Result<FoundChanges, ReplicaFault> {
         let applied = self.machine.applied();
         let mut found = FoundChanges {
             changes: Vec::new(),
             reached: after,
             time: applied.time,
+            ownership: None,
+            reset_at: None,
         };
         let first = first_of(after);
         let last = applied
@@ -263,20 +289,28 @@ impl KeyValueService {
             let noted = noted?;
             let position = noted.entry.position;
             let index = position.index;
-            let sent = if index == after.position.index {
-                after.part.unwrap_or(0)
-            } else {
-                0
-            };
-            let changes = changes_of(&noted).map_err(|error| ApplyError::Command { index, error })?;
-            for change in changes.into_iter().skip(sent as usize) {
+            let damaged = |error| ApplyError::Command { index, error };
+            if resets_slots(&noted).map_err(damaged)? {
+                found.reset_at = Some(index);
+                break;
+            }
+            found.time = noted.entry.time;
+            let sent = after.part.filter(|_| index == after.position.index);
+            if sent.is_none()
+                && let Some(ownership) = ownership_change_of(&noted).map_err(damaged)?
+            {
+                found.reached = Cursor::within(position);
+                found.ownership = Some(Box::new(ownership));
+                break;
+            }
+            let changes = changes_of(&noted, self.machine.version_bases()).map_err(damaged)?;
+            for change in changes.into_iter().skip(sent.unwrap_or(0) as usize) {
                 if query.selection.matches(&change.key) {
                     bytes += size(&change);
                     found.changes.push(change);
                 }
             }
             found.reached = Cursor::behind(position);
-            found.time = noted.entry.time;
             searched += noted.entry.size() + OVERHEAD_BYTES;
             if bytes >= query.max_bytes as usize || searched >= LOG_BYTES_PER_SEARCH {
                 break;

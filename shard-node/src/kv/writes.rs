@@ -8,6 +8,7 @@
 //! lease with a later clock reading.
 
 use super::KeyValueService;
+use super::moves::move_answer;
 use super::write_table::{Acknowledged, CompleteWrite, OrderedWrite, PendingWrite};
 use crate::bugs::Bug;
 use crate::event::RequestId;
@@ -28,6 +29,7 @@ impl KeyValueService {
         self.writes.queue.push(Proposal {
             id: ProposalId(id.0),
             transactional: Command::is_transactional(&command),
+            protected: Command::is_move(&command),
             command,
             ends_doubt,
         });
@@ -152,6 +154,7 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
+            ApplyOutcome::Move(state) => Ok(move_answer(node, now.mono, *state)),
             // This arm is not reached in practice. A blocked command has already been queued for its lock above, or has
             // matched the first arm as overwritten. An entry without a command is never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
@@ -216,6 +219,9 @@ impl KeyValueService {
         by: &[NodeId],
         outcome: Result<Answer, RequestError>,
     ) {
+        if matches!(outcome, Ok(Answer::Written(_) | Answer::Transaction(_))) {
+            node.write_latencies.record(now, now.since(write.arrived));
+        }
         let result = outcome.map(|answer| {
             let mut receipt = self.receipt(node, write.position, write.arrived, now);
             receipt.asked = self.mode().level_of_writes();

@@ -1,20 +1,24 @@
 //! Prometheus metrics of a node. Each node has its own registry. The effect runner and [`refresh`] update it.
 //!
-//! Labels are keyspaces, groups on this node, and peers. The number of label values grows with the cluster, but not
+//! Labels are keyspaces, groups on this node, peers and hot slots. The number of label values grows with the cluster, but not
 //! with the number of clients or keys.
 
 mod placement;
 mod refresh;
 mod requests;
+mod slot_moves;
+mod traffic;
 
 pub(crate) use placement::PlacementMetrics;
 pub(crate) use requests::{RequestLabels, RequestMetrics};
+pub(crate) use slot_moves::MoveMetrics;
 
 use crate::event::{FailoverPhases, Observation};
 use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics};
 use fulcrum_types::Role;
 use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 use std::time::Duration;
+use traffic::TrafficMetrics;
 
 const COUNT_BUCKETS: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0,
@@ -79,6 +83,7 @@ pub(crate) struct NodeMetrics {
     staged_bytes: IntGauge,
     keys: IntGaugeVec,
     data_bytes: IntGaugeVec,
+    traffic: TrafficMetrics,
     disk_free: IntGaugeVec,
     disk_size: IntGaugeVec,
     quiescent: IntGauge,
@@ -339,6 +344,7 @@ impl NodeMetrics {
                 "Uncompressed size of keys and values, per replica on this node. Excludes storage overhead.",
                 by_group,
             )?,
+            traffic: TrafficMetrics::new(&metrics)?,
             disk_free: make.gauge(
                 "disk_free_bytes",
                 "Free space on the disk with the data directory.",
@@ -532,6 +538,7 @@ mod tests {
                 keys: 10 * group,
                 bytes: 1000 * group,
             },
+            traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
         }
     }
@@ -553,6 +560,30 @@ mod tests {
             ))
         };
         assert!(line(7, "1") && line(8, "0") && !line(9, ""), "{text}");
+    }
+
+    #[test]
+    fn only_the_hottest_slots_of_a_busy_keyspace_are_exported() {
+        use fulcrum_types::{Rate, Slot, Traffic};
+        let metrics = NodeMetrics::new().unwrap();
+        let series = || {
+            let encoder = prometheus::TextEncoder::new();
+            let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
+            let lines = text.lines().filter_map(|line| line.strip_prefix("fulcrum_shard_node_"));
+            let lines = lines.filter(|line| line.contains("requests_per_second"));
+            lines.map(str::to_owned).collect::<Vec<_>>()
+        };
+        let rate = |requests| Rate { requests, bytes: 1 };
+        let busy = |group: u16| GroupStatus {
+            traffic: Traffic::new(rate(100), [(Slot(group), rate(group.into()))]),
+            ..status(group.into(), Role::Primary, 2)
+        };
+        metrics.replicas(&[1, 2, 3, 4].map(busy));
+        let hot = |n| format!("hot_slot_requests_per_second{{keyspace=\"users\",slot=\"{n}\"}} {n}");
+        let total = "key_requests_per_second{keyspace=\"users\"} 400".to_owned();
+        assert_eq!(series(), [hot(2), hot(3), hot(4), total]);
+        metrics.replicas(&[status(1, Role::Primary, 2)]);
+        assert!(series().is_empty());
     }
 
     #[test]

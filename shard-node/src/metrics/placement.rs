@@ -10,6 +10,7 @@ pub(crate) struct PlacementMetrics {
     rebuilds: IntGauge,
     draining: IntGauge,
     rebuild_blocked: IntGauge,
+    unbalanced: IntGauge,
     rebuilt: IntCounterVec,
     changes: IntCounterVec,
 }
@@ -35,6 +36,10 @@ impl PlacementMetrics {
                 "rebuild_blocked",
                 "1 while groups are under-replicated and cannot be rebuilt. The log gives the reason.",
             )?,
+            unbalanced: gauge(
+                "unbalanced",
+                "1 while relocating replicas would even out the nodes or widen the spread over zones.",
+            )?,
             rebuilt: counter(
                 "rebuilds_done_total",
                 "Rebuilt replicas that joined the in-sync set.",
@@ -42,8 +47,9 @@ impl PlacementMetrics {
             )?,
             changes: counter(
                 "changes_total",
-                "Changes that placement made, by kind: rebuild (add a replica), remove (remove a replica), \
-                 release (let a node delete the data of a removed replica) or hand_over (move a primary).",
+                "Changes that placement made, by kind: rebuild (add a replica), rebalance (add a replica for \
+                 balance), remove (remove a replica), release (let a node delete the data of a removed replica) or \
+                 hand_over (move a primary).",
                 &["change"],
             )?,
         })
@@ -57,6 +63,7 @@ impl PlacementMetrics {
             &self.rebuilds,
             &self.draining,
             &self.rebuild_blocked,
+            &self.unbalanced,
         ];
         gauges.into_iter().for_each(|gauge| gauge.set(0));
     }
@@ -70,6 +77,7 @@ impl PlacementMetrics {
         self.draining.set(count(draining.count()));
         self.rebuild_blocked
             .set(i64::from(placement.rebuild_blocked().is_some()));
+        self.unbalanced.set(i64::from(placement.is_unbalanced()));
         let rebuilt = self.rebuilt.with_label_values(&[] as &[&str]);
         rebuilt.inc_by(placement.rebuilt().len() as u64);
     }

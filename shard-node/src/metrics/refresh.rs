@@ -52,6 +52,7 @@ impl NodeMetrics {
         ] {
             gauge.reset();
         }
+        self.traffic.set(statuses);
         self.lag_seconds.reset();
         self.in_doubt_age.reset();
         let mut lags: BTreeMap<(&str, NodeId), Lag> = BTreeMap::new();
@@ -106,6 +107,11 @@ impl NodeMetrics {
                 .with_label_values(&[keyspace, &peer])
                 .set(lag.time.as_secs_f64());
         }
+    }
+
+    /// Whether the last update exported a request rate.
+    pub(crate) fn has_traffic(&self) -> bool {
+        self.traffic.has_series()
     }
 
     /// How often a commit waited only for one peer, by peer.

@@ -26,7 +26,8 @@ impl RequestLabels {
                 Query::Changes(_) => (read.level.name(), "changes"),
             },
             Operation::Write(_) => ("none", "write"),
-            Operation::Outcome(_) => ("none", "outcome"),
+            Operation::Outcome { .. } => ("none", "outcome"),
+            Operation::Move(operation) => ("none", operation.name()),
             Operation::Transaction(step) => ("none", step.name()),
             Operation::Cut(cut) => ("none", cut.name()),
         };

@@ -2,6 +2,7 @@
 
 use super::requests::{PendingCalls, Requests};
 use super::settings::NodeSettings;
+use super::write_latencies::WriteLatencies;
 use crate::event::{Observation, Output, RequestId};
 use crate::log::NodeIo;
 use crate::storage::Store;
@@ -26,6 +27,7 @@ pub(crate) struct NodeContext {
     pub(crate) requests: Requests,
     /// Calls to other groups that are in flight.
     pub(crate) calls: PendingCalls,
+    pub(crate) write_latencies: WriteLatencies,
     own_proposals: u64,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
@@ -46,6 +48,7 @@ impl NodeContext {
             map: None,
             requests: Default::default(),
             calls: Default::default(),
+            write_latencies: Default::default(),
             own_proposals: 0,
         }
     }

@@ -18,8 +18,6 @@
 //! **Faults.** A damaged replica is rebuilt from its peers. A replica that cannot apply an entry stops. If the node's
 //! disk fails, the node answers all requests with errors, acknowledges nothing more and asks to be stopped
 //! ([`Output::Fatal`]).
-//!
-//! **Out of scope.** Slots do not move between groups yet.
 
 mod context;
 mod disk_version;
@@ -34,6 +32,7 @@ mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
+mod write_latencies;
 
 pub use crate::bugs::Bug;
 pub use crate::disk::DiskSpace;

@@ -4,12 +4,13 @@ use super::Node;
 use super::hosted::HostedReplica;
 use crate::disk::DiskSpace;
 use crate::kv::KeyValueService;
+use crate::kv::state_machine::VersionBases;
 use crate::storage::{Certificate, StorageError, certificates};
 use fulcrum_common::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
 use fulcrum_types::{
-    BootId, DataSize, GroupId, Index, KeyspaceId, MapVersion, Mode, Mono, NodeId, Now, Participant, TransactionId,
-    Verdict,
+    BootId, DataSize, GroupId, Index, KeyspaceId, MapVersion, Mode, Mono, NodeId, Now, Participant, Traffic,
+    TransactionId, Verdict,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,6 +67,8 @@ pub struct GroupStatus {
     pub core: Status,
     /// How much data the replica holds, as of the last entry applied.
     pub size: DataSize,
+    /// The requests that the replica has served recently.
+    pub traffic: Traffic,
     /// The group's transactions.
     pub transactions: TransactionsStatus,
 }
@@ -162,6 +165,12 @@ impl Node {
     /// Like [`Node::certificates`], but reads only the certificates of one group.
     pub(crate) fn certificates_of(&self, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
         certificates(&self.context.io.store, group)
+    }
+
+    /// The version bases of each replica.
+    pub(crate) fn version_bases(&self) -> BTreeMap<GroupId, VersionBases> {
+        let bases = |group: &GroupId| Some((*group, self.service(*group)?.machine().version_bases().clone()));
+        self.replicas.keys().filter_map(bases).collect()
     }
 
     /// Returns a replica's applied index and a checksum of its state. Replicas of a group with the same applied index

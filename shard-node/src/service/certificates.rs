@@ -1,15 +1,16 @@
 //! Converts this node's loss certificates to wire types. A router combines the certificates of all nodes.
 
-use crate::kv::state_machine::Command;
+use crate::kv::state_machine::{Command, VersionBases};
 use crate::storage::{Certificate, EpochNeverLed, Opening};
 use fulcrum_common::wire::internal;
 use fulcrum_common::wire::v1::failover_report_response as report;
-use fulcrum_types::{Entry, Epoch, Member, NodeId, Payload};
+use fulcrum_types::{Entry, Epoch, LogPosition, Member, NodeId, Payload};
 
 /// Converts one certificate into several parts: one for its `Opening`, then one for each record of diverged entries.
 pub(super) fn certificate_to_wire(
     node: NodeId,
     keyspace: &str,
+    bases: &VersionBases,
     certificate: Certificate,
     with_entries: bool,
 ) -> impl Iterator<Item = report::Certificate> {
@@ -21,8 +22,10 @@ pub(super) fn certificate_to_wire(
         new_epoch: new_epoch.0,
         ..Default::default()
     };
+    let base_at = move |at: LogPosition| bases.version_at(at.index).0 - at.index.0;
     let opening = certificate.opening.map(|opening| report::Certificate {
         promotion: Some(opening.promotion.into()),
+        version_base: base_at(opening.promotion),
         ..part(opening.old_epoch)
     });
     let records = certificate.diverged.into_iter().map(move |divergence| {
@@ -34,6 +37,7 @@ pub(super) fn certificate_to_wire(
             never_acknowledged: never,
             seen_on: node.0,
             common: Some(divergence.common.into()),
+            version_base: base_at(divergence.common),
             entries: match with_entries {
                 true => divergence
                     .entries

@@ -165,7 +165,10 @@ impl Frame {
         Ok(self.request(
             keyspace,
             keyspace.group_of(&wire.key),
-            Operation::Outcome(key.try_into()?),
+            Operation::Outcome {
+                key: key.try_into()?,
+                slot: keyspace.slot_of(&wire.key),
+            },
         ))
     }
 }

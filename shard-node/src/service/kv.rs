@@ -302,6 +302,7 @@ mod tests {
         let context = ServiceContext {
             inbox: Arc::new(Inbox::new(bounds)),
             map,
+            scales: Arc::default(),
             clock: Arc::new(ManualClock::default()),
             default_deadline: Duration::from_secs(1),
             outstanding_per_stream: 1,

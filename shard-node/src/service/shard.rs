@@ -11,6 +11,7 @@ use crate::event_loop::{Inquiry, NodeHealth};
 use crate::failover_history::PastFailover;
 use crate::inbox::Notice;
 use crate::node::{GroupStatus, NodeStatus};
+use crate::slot_moves::ScaleProgress;
 use fulcrum_common::wire::batch::{About, RequestBatch};
 use fulcrum_common::wire::internal;
 use fulcrum_common::wire::shard::{operation_errors, request_from_wire, response_to_wire};
@@ -19,7 +20,9 @@ use fulcrum_common::wire::trace;
 use fulcrum_common::wire::types::{micros, millis};
 use fulcrum_common::wire::v1;
 use fulcrum_replication::PeerStatus;
-use fulcrum_types::{Answer, Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, Role, WriteOutcome};
+use fulcrum_types::{
+    Answer, Answered, GroupId, GroupRequest, KeyspaceId, Mono, NodeId, RequestError, Role, WriteOutcome,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -107,7 +110,8 @@ impl internal::shard_server::Shard for ShardService {
     ) -> Result<Response<internal::NodeStatusResponse>, Status> {
         let status = self.context.inquire(Inquiry::Status);
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
-        Ok(Response::new(status_to_wire(node, groups, &health)))
+        let scales = self.context.scales.lock().iter().map(scale_to_wire).collect();
+        Ok(Response::new(status_to_wire(node, groups, &health, scales)))
     }
 
     async fn group_times(
@@ -135,11 +139,13 @@ impl internal::shard_server::Shard for ShardService {
             let held = groups.iter().find(|status| status.group == group);
             held.map_or_else(String::new, |status| status.name.clone())
         };
+        let mut bases = self.context.inquire(Inquiry::VersionBases).await?;
         let mut response = internal::CertificatesResponse::default();
         for kept in kept {
             response.notes.extend(notes_to_wire(&kept));
             let keyspace = keyspace(kept.group);
-            let parts = certificate_to_wire(node.node, &keyspace, kept, request.with_entries);
+            let bases = bases.entry(kept.group).or_default();
+            let parts = certificate_to_wire(node.node, &keyspace, bases, kept, request.with_entries);
             response.parts.extend(parts);
         }
         Ok(Response::new(response))
@@ -237,7 +243,12 @@ impl Outbox<internal::Response> {
     }
 }
 
-fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>, health: &NodeHealth) -> internal::NodeStatusResponse {
+fn status_to_wire(
+    node: NodeStatus,
+    groups: Vec<GroupStatus>,
+    health: &NodeHealth,
+    scales: Vec<internal::node_status_response::Scale>,
+) -> internal::NodeStatusResponse {
     let failovers = health.failovers.iter();
     let failovers = failovers.map(|failover| failover_to_wire(failover, node.node, health.now));
     let commit_waits = health.commit_waits.iter().map(|(peer, waits)| (peer.0, *waits));
@@ -265,6 +276,25 @@ fn status_to_wire(node: NodeStatus, groups: Vec<GroupStatus>, health: &NodeHealt
         invalid_aborts: health.invalid_aborts,
         commit_waits: commit_waits.collect(),
         certificate_writes: node.certificate_writes,
+        scales,
+    }
+}
+
+fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::node_status_response::Scale {
+    let driver = scale.driver.as_ref();
+    internal::node_status_response::Scale {
+        keyspace: keyspace.0,
+        first_move: scale.first_move.0,
+        keys: scale.keys,
+        bytes: scale.bytes,
+        pauses_us: scale.pauses.iter().copied().map(micros).collect(),
+        driver: driver.map(|(id, progress)| internal::node_status_response::Driver {
+            move_id: id.0,
+            phase: progress.phase.name().to_owned(),
+            examined: progress.examined,
+            rate_limit: progress.rate_limit,
+            waiting: progress.waiting.clone().unwrap_or_default(),
+        }),
     }
 }
 
@@ -302,6 +332,7 @@ fn replica_to_wire(status: GroupStatus) -> internal::node_status_response::Repli
         stopped: String::new(),
         keys: status.size.keys,
         data_bytes: status.size.bytes,
+        traffic: (status.traffic != Default::default()).then(|| (&status.traffic).into()),
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
         in_doubt_ms: millis(status.transactions.oldest),
     }

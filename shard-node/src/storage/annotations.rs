@@ -21,7 +21,7 @@ pub fn put_annotation(store: &mut Store, group: GroupId, index: Index, content: 
 }
 
 /// Returns the annotations of the entries from `first` through `last`.
-pub(super) fn annotations(
+pub fn annotations(
     reader: &impl Reader,
     group: GroupId,
     first: Index,

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// Format version of the data directory. This program reads and writes no other version.
-pub(super) const FORMAT: u64 = 6;
+pub(super) const FORMAT: u64 = 7;
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -266,6 +266,13 @@ mod tests {
             error_of(path, &owner("one", 1)),
             StorageError::OlderFormat { found: 1, .. }
         ));
+        // Format 6 stored retry outcomes without their slots.
+        fs::write(path.join("identity"), "format 6\ncluster one\nnode 1\n").unwrap();
+        let refusal = error_of(path, &owner("one", 1)).to_string();
+        assert!(
+            refusal.contains("format 6") && refusal.contains("export the data"),
+            "{refusal}"
+        );
         fs::write(path.join("identity"), "nonsense").unwrap();
         assert!(matches!(
             error_of(path, &owner("one", 1)),

@@ -40,11 +40,17 @@ pub enum StateKind {
     TransactionDue = 8,
     /// The last backup cut of the group.
     Cut = 9,
+    /// The slots that the group owns, its current slot move, and its version bases.
+    Slots = 10,
+    /// Index of (slot, version, key). It lists the keys of moving slots that changed since the move began.
+    Touched = 11,
+    /// Transaction -> its marker from a group whose slots this group has imported.
+    ImportedMarker = 12,
 }
 
 impl StateKind {
     /// All kinds, in order.
-    pub const ALL: [StateKind; 9] = [
+    pub const ALL: [StateKind; 12] = [
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -54,6 +60,9 @@ impl StateKind {
         StateKind::Transaction,
         StateKind::TransactionDue,
         StateKind::Cut,
+        StateKind::Slots,
+        StateKind::Touched,
+        StateKind::ImportedMarker,
     ];
 
     /// Returns the kind with this tag.

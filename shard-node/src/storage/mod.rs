@@ -69,7 +69,7 @@ mod watch_backlog;
 mod watermark;
 mod writer;
 
-pub use annotations::put_annotation;
+pub use annotations::{annotations, put_annotation};
 pub(crate) use applied::read_applied;
 pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, Space};
 pub use batch::Batch;

@@ -7,13 +7,17 @@
 //! The backlog can therefore choose which records to drop without reading them. Each compaction drops a bounded number
 //! of entries.
 
-use fulcrum_types::{Entry, Index};
+use fulcrum_common::record::command::Command;
+use fulcrum_types::{Entry, Index, Payload};
 use std::collections::VecDeque;
 
 /// Approximate distance between two marks, in bytes.
 const MARK_BYTES: u64 = 64 * 1024;
 /// A compaction that advances the log's base by `n` entries drops at most `n + MORE_AT_A_TIME` backlog entries.
 const MORE_AT_A_TIME: u64 = 4_096;
+/// The steps of a slot move count with their size divided by this number. Imports arrive much faster than client
+/// writes. At their full size, they would push a watch out of the backlog in a fraction of a second.
+const MOVE_DISCOUNT: usize = 8;
 
 /// Tracks the log records that are kept before the log's base.
 #[derive(Debug)]
@@ -50,7 +54,10 @@ impl WatchBacklog {
     }
 
     pub(super) fn append(&mut self, entry: &Entry) {
-        self.appended += entry.size() as u64;
+        self.appended += match &entry.payload {
+            Payload::Command(command) if Command::is_move(command) => entry.size() / MOVE_DISCOUNT,
+            _ => entry.size(),
+        } as u64;
         let marked = self.marks.back().map_or(0, |(_, bytes)| *bytes);
         if self.appended >= marked + MARK_BYTES {
             self.marks.push_back((entry.position.index, self.appended));
@@ -97,7 +104,7 @@ impl WatchBacklog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{LogPosition, Payload, ReplicatedTime};
+    use fulcrum_types::{LogPosition, MoveId, MoveOperation, MovePage, MoveRequest, MoveStep, ReplicatedTime};
 
     fn entry(index: u64) -> Entry {
         Entry {
@@ -136,6 +143,32 @@ mod tests {
         assert_eq!(backlog.on_compaction(Index(60), Index(61)), Index(28));
         backlog.keep(0);
         assert_eq!(backlog.on_compaction(Index(61), Index(62)), Index(62));
+    }
+
+    #[test]
+    fn imports_count_with_an_eighth_of_their_size() {
+        let import = MoveStep::Import {
+            page: MovePage {
+                records: vec![0; 1024 * 1024].into(),
+                ..MovePage::default()
+            },
+            copy_start: None,
+            after: Index::ZERO,
+        };
+        let command = Command::Move(Box::new(MoveOperation {
+            id: MoveId(1),
+            request: MoveRequest::Step(import),
+        }));
+        let (payload, mut backlog) = (Payload::Command(command.encode()), appended(0));
+        for index in 1..=20 {
+            let payload = payload.clone();
+            backlog.append(&Entry {
+                payload,
+                ..entry(index)
+            });
+        }
+        backlog.keep(1024 * 1024);
+        assert_eq!(backlog.on_compaction(Index(0), Index(20)), Index(12));
     }
 
     #[test]

@@ -93,8 +93,8 @@ impl RequestSpans {
             writes: match &request.operation {
                 Operation::Write(_) => true,
                 Operation::Transaction(step) => !step.is_read(),
-                // Backup cuts are not traced as writes, because they belong to no client request.
-                Operation::Read(_) | Operation::Outcome(_) | Operation::Cut(_) => false,
+                // Cuts and slot moves are not traced as writes, because they belong to no client request.
+                Operation::Read(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => false,
             },
             again: 0,
         };
@@ -344,7 +344,8 @@ fn name(operation: &Operation) -> &'static str {
             Query::Changes(_) => "watch",
         },
         Operation::Write(_) => "write",
-        Operation::Outcome(_) => "outcome",
+        Operation::Outcome { .. } => "outcome",
+        Operation::Move(_) => "move",
         Operation::Cut(_) => "cut",
         Operation::Transaction(step) => step.name(),
     }

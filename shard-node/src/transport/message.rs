@@ -19,7 +19,7 @@ use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
 use fulcrum_replication::{Header, IdleState, Message, NodeHeartbeat, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{BootId, ConfigVersion, DataId, Entry, Epoch, GroupId, Index, LogPosition, Mono, ReplicatedTime};
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 const APPEND: u8 = 1;
 const ACKNOWLEDGE: u8 = 2;

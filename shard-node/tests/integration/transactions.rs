@@ -145,6 +145,7 @@ async fn a_participant_asks_the_home_group_after_a_coordinator_failure() {
         id,
         fingerprint: Some(FINGERPRINT),
         cause: AbortCause::Abandoned,
+        home_slot: None,
     }));
     assert!(home.asked.lock().unwrap().contains(&(participant(GroupId(9)), asked)));
     let metrics = scrape(cluster.nodes[&1].metrics_addr().unwrap()).await;

@@ -5,6 +5,8 @@
 //!
 //! The default scenario is [`cluster`]. It compares real processes with etcd, Redis Cluster and PostgreSQL.
 //!
+//! The scenarios `scale` and `copy` ([`cluster::scale`]) move slots between the groups of real processes.
+//!
 //! Each other scenario runs a whole cluster inside one process, over loopback and with real fsyncs. Its baseline is a
 //! bare tonic echo or a slower way to send the same requests. `docs/decisions/2026-11-23-speed-bars.md` explains the
 //! required ratios.
@@ -28,6 +30,7 @@ mod txn;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use cluster::scale::{self, COPY, SCALE};
 use fulcrum_client::Mode;
 use report::Row;
 use std::process::ExitCode;
@@ -43,7 +46,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Options {
     /// Scenario to run. The default, `cluster`, compares real processes with etcd, Redis and PostgreSQL. It stores its
     /// data in TMPDIR. `in-process` runs get, put, txn, million, failover and modes, which have requirements. Repeat
-    /// the flag to select some of these, or traces.
+    /// the flag to select some of these, or traces. `scale` changes the number of groups under load, and `copy`
+    /// measures a move between idle groups; both use real processes.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// Number of rounds. The medians of all rounds are reported.
@@ -66,13 +70,15 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if an in-process scenario misses a requirement. The goals of `cluster` are only reported.
+    /// Exit with code 1 if a scenario misses a requirement. The goals of `cluster` are only reported.
     #[arg(long)]
     enforce: bool,
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
     traced: traces::VariantOptions,
+    #[command(flatten)]
+    scale: scale::ScaleOptions,
 }
 
 /// Parameters of all scenarios.
@@ -114,14 +120,24 @@ fn main() -> Result<ExitCode> {
         cluster::run(options.plan(), &options.cluster, options.json)?;
         return Ok(ExitCode::SUCCESS);
     }
+    if let [name] = options.only.as_slice()
+        && [SCALE, COPY].contains(&name.as_str())
+    {
+        let verdict = scale::run(name, options.plan(), &options.cluster, &options.scale)?;
+        let code = print(&verdict.rows, &options)?;
+        return Ok(if verdict.is_correct { code } else { ExitCode::FAILURE });
+    }
     let mut names: Vec<&str> = Vec::new();
     for name in options.only.iter().map(String::as_str) {
         match name {
-            CLUSTER => bail!("cannot combine the scenario {CLUSTER} with other scenarios; run it separately"),
+            CLUSTER | SCALE | COPY => {
+                bail!("cannot combine the scenario {name} with other scenarios; run it separately")
+            }
             IN_PROCESS => names.extend(SCENARIOS),
             _ if name == IF_NAMED || SCENARIOS.contains(&name) => names.push(name),
             _ => bail!(
-                "unknown scenario '{name}'; available scenarios: {CLUSTER}, {IN_PROCESS}, {}, {IF_NAMED}",
+                "unknown scenario '{name}'; available scenarios: {CLUSTER}, {SCALE}, {COPY}, {IN_PROCESS}, {}, \
+                 {IF_NAMED}",
                 SCENARIOS.join(", ")
             ),
         }
@@ -130,10 +146,15 @@ fn main() -> Result<ExitCode> {
         [one] => run(one, &options)?,
         some => isolated(some, &options)?,
     };
+    print(&rows, &options)
+}
+
+/// Prints the rows. Returns the exit code that `--enforce` requires.
+fn print(rows: &[Row], options: &Options) -> Result<ExitCode> {
     if options.json {
-        println!("{}", serde_json::to_string_pretty(&rows)?);
+        println!("{}", serde_json::to_string_pretty(rows)?);
     } else {
-        print!("{}", report::table(&rows));
+        print!("{}", report::table(rows));
     }
     let missed = rows.iter().any(|row| row.passes() == Some(false));
     Ok(ExitCode::from(u8::from(options.enforce && missed)))

@@ -97,7 +97,11 @@ pub(crate) async fn fill_with(keyspace: &Keyspace, count: u64, value: Bytes) -> 
 
 async fn fill_batch(keyspace: &Keyspace, numbers: std::ops::Range<u64>, value: &Bytes) -> Result<()> {
     let ops = numbers.map(|number| WriteOp::new(key(number), Mutation::put(value.clone())));
-    let ops: Vec<WriteOp> = ops.collect();
+    write_batch(keyspace, ops.collect()).await
+}
+
+/// Sends a batch of writes. Repeats it if any write fails.
+pub(crate) async fn write_batch(keyspace: &Keyspace, ops: Vec<WriteOp>) -> Result<()> {
     let mut attempts = 0;
     loop {
         let written = keyspace.batch_write(ops.clone()).await?;

@@ -93,6 +93,7 @@ fn hunt(bug: PlantedBug, arguments: &Arguments, threads: usize) -> (Option<SeedR
     let choice = PlanOptions {
         mode: bug.mode(),
         transactions: bug.is_of_transactions(),
+        moves: bug.is_of_moves(),
         ..PlanOptions::default()
     };
     let one = |seed| run(seed, choice, bug, false);

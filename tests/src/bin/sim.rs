@@ -35,6 +35,10 @@ struct Arguments {
     /// Add coordinators, and clients that commit transactions over several groups
     #[arg(long)]
     transactions: bool,
+    /// Scale the keyspaces up and down, so that slots move between groups. Without --transactions, one seed in three
+    /// has transactions
+    #[arg(long)]
+    moves: bool,
     /// Number of threads [default: number of processors]
     #[arg(long)]
     threads: Option<usize>,
@@ -49,6 +53,7 @@ fn main() -> ExitCode {
         mode: arguments.mode,
         profile: arguments.profile,
         transactions: arguments.transactions,
+        moves: arguments.moves,
     };
     if !arguments.trace {
         quiet_panics();
@@ -109,8 +114,9 @@ fn reported(report: &SeedReport, arguments: &Arguments) -> String {
         other => format!(" --profile {other}"),
     };
     let transactions = if arguments.transactions { " --transactions" } else { "" };
+    let moves = if arguments.moves { " --moves" } else { "" };
     format!(
-        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{transactions}{mode}{profile}",
+        "seed {} ({}, {}) FAILED at {} ms: {}: {}\n  replay: cargo xtask sim --seed {} --trace{moves}{transactions}{mode}{profile}",
         report.seed,
         report.mode,
         report.profile,

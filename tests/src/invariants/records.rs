@@ -16,6 +16,8 @@ struct TransactionObservations {
     fingerprint: Fingerprint,
     home: GroupId,
     groups: BTreeSet<GroupId>,
+    /// Whether coordinators split the transaction in different ways. `groups` then has the groups of all plans.
+    has_several_plans: bool,
     began: u64,
     verdicts: BTreeMap<GroupId, Verdict>,
     prepared: BTreeSet<GroupId>,
@@ -51,15 +53,22 @@ impl Records {
         if self.reused.contains(&id) {
             return;
         }
-        self.known.entry(id).or_insert_with(|| TransactionObservations {
+        if let Some(known) = self.known.get_mut(&id) {
+            // After a slot move, a repeated commit has other groups.
+            known.has_several_plans |= known.home != home || known.groups != groups;
+            return known.groups.extend(groups);
+        }
+        let observations = TransactionObservations {
             fingerprint,
             home,
             groups,
+            has_several_plans: false,
             began: now,
             verdicts: BTreeMap::new(),
             prepared: BTreeSet::new(),
             reported: None,
-        });
+        };
+        self.known.insert(id, observations);
     }
 
     /// Registers that a client used an id for two transactions.
@@ -77,7 +86,7 @@ impl Records {
         let Some(known) = self.known.get(&id).filter(|known| known.home == group) else {
             return Ok(());
         };
-        if !known.verdicts.get(&group).is_some_and(commits) {
+        if known.has_several_plans || !known.verdicts.get(&group).is_some_and(commits) {
             return Ok(());
         }
         // A participant deletes its transaction record after 30 s, so the checker may never see the participant's

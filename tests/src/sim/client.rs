@@ -10,6 +10,7 @@ use super::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use bytes::Bytes;
 use fulcrum_checker::history::Ticket;
 use fulcrum_checker::{Call, ClientLog, Condition as Required, Facts, Outcome, Seen, ValueId};
+use fulcrum_common::key::{Partitioning, slot_of};
 use fulcrum_types::{
     Answer, Answered, ClientId, Condition, ErrorAction, GroupId, GroupRequest, IdempotencyKey, Index, KeyspaceId,
     Level, LogPosition, MapVersion, Mode, Mutation, NodeId, Operation, Query, ReadRequest, RecordedOutcome,
@@ -48,7 +49,7 @@ impl Process {
     }
 
     /// Returns the idempotency key of a new operation.
-    fn open(&mut self) -> Option<IdempotencyKey> {
+    pub(super) fn open(&mut self) -> Option<IdempotencyKey> {
         let sequence = self.next;
         self.next = sequence.next();
         if !self.careful {
@@ -64,14 +65,15 @@ impl Process {
         })
     }
 
-    fn close(&mut self, key: IdempotencyKey) {
+    /// Ends an operation, so that the low-water mark can pass it.
+    pub(super) fn close(&mut self, key: IdempotencyKey) {
         if key.client == self.id {
             self.open.remove(&key.sequence);
         }
     }
 
     /// Replaces an expired client id with a new one.
-    fn renew(&mut self, now: Time) {
+    pub(super) fn renew(&mut self, now: Time) {
         self.id = ClientId(self.id.0 + 1_000);
         self.issued_at_ms = WALL_ORIGIN_MS + now / MS + self.ids_ahead_ms;
         self.open.clear();
@@ -151,6 +153,10 @@ pub struct Lane {
     pub process: usize,
     /// The outcomes of its operations.
     pub tally: Tally,
+    /// The newest map version in the receipts of this session.
+    pub map_version: MapVersion,
+    /// The version of the map by which the next attempt is routed.
+    routed_by: MapVersion,
     rng: Rng,
     log: ClientLog,
     finished: Vec<ClientLog>,
@@ -198,6 +204,8 @@ impl Lane {
         Self {
             process,
             tally: Tally::default(),
+            map_version: MapVersion(1),
+            routed_by: MapVersion(1),
             rng,
             log: ClientLog::new(names.session()),
             finished: Vec::new(),
@@ -234,6 +242,31 @@ impl Lane {
     #[must_use]
     pub fn group(&self) -> Option<GroupId> {
         self.open.as_ref().map(|open| open.group)
+    }
+
+    /// Returns the key of the operation in flight.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        match &self.open.as_ref()?.operation {
+            Operation::Read(ReadRequest {
+                query: Query::Get { keys, .. },
+                ..
+            }) => keys.first(),
+            Operation::Write(requests) => Some(&requests.first()?.ops.first()?.key),
+            _ => None,
+        }
+    }
+
+    /// Directs the next attempt to a group of the map with this version.
+    pub fn route(&mut self, group: GroupId, map_version: MapVersion) {
+        let Some(open) = &mut self.open else { return };
+        (open.group, self.routed_by) = (group, map_version);
+        let seen = self.seen.get(&group).copied();
+        match &mut open.operation {
+            Operation::Read(read) => read.seen = seen,
+            Operation::Write(requests) => requests[0].seen = seen,
+            _ => {}
+        }
     }
 
     /// Returns the pause before the next operation.
@@ -311,10 +344,8 @@ impl Lane {
         let seen = self.seen.get(&group).copied();
         let query = Query::get(vec![key]);
         let operation = Operation::Read(ReadRequest {
-            level,
-            acceptable: Vec::new(),
             seen,
-            query,
+            ..ReadRequest::new(level, query)
         });
         self.open = Some(InFlightOperation {
             ticket,
@@ -365,10 +396,11 @@ impl Lane {
     /// Returns the next attempt of the operation in flight.
     pub fn attempt(&mut self, now: Time, timeout: Time, replicas: &[NodeId]) -> Option<Attempt> {
         let open = self.open.as_ref()?;
+        let slot = slot_of(self.key()?, Partitioning::default());
         self.attempts += 1;
         self.awaited = Some(self.attempts);
         let operation = match open.key.filter(|_| open.look_up) {
-            Some(key) => Operation::Outcome(key),
+            Some(key) => Operation::Outcome { key, slot },
             None => open.operation.clone(),
         };
         let any = self.rng.one_of(replicas);
@@ -385,7 +417,7 @@ impl Lane {
             request: GroupRequest {
                 keyspace: KeyspaceId(1),
                 group: open.group,
-                map_version: MapVersion(1),
+                map_version: self.routed_by,
                 deadline: Duration::from_nanos(wait),
                 operation,
             },
@@ -462,10 +494,12 @@ impl Lane {
             | Answer::Rows { .. }
             | Answer::Changes { .. }
             | Answer::Transaction(_)
-            | Answer::Cut(_) => {
+            | Answer::Cut(_)
+            | Answer::Move(_) => {
                 return self.end(now, Outcome::Unknown, ResponsePosition::Nothing, process);
             }
         };
+        self.map_version = self.map_version.max(answered.receipt.map_version);
         let seen = self.seen.entry(answered.receipt.group).or_default();
         if (position.epoch, position.index) > (seen.epoch, seen.index) {
             *seen = position;

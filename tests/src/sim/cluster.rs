@@ -43,12 +43,12 @@ impl World {
     }
 
     /// Returns whether every group has a primary that serves, all its replicas are in sync, and the metadata store has
-    /// its newest configuration.
+    /// its newest configuration. No slot move may be in progress.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_recorded = |group| self.metadata.read(group).version == self.newest_configuration(group).version;
         let mut groups = self.plan.groups.iter().map(|plan| plan.group);
-        groups.all(|group| self.is_group_settled(group) && is_recorded(group))
+        self.are_moves_done() && groups.all(|group| self.is_group_settled(group) && is_recorded(group))
     }
 
     /// Returns whether a group has a primary that serves, and all its replicas are in sync.
@@ -112,7 +112,7 @@ impl World {
     /// Describes the state of the cluster, for the report of a failure.
     #[must_use]
     pub fn describe(&self) -> String {
-        let mut text = String::new();
+        let mut text = self.describe_moves();
         for GroupPlan { group, replicas, .. } in &self.plan.groups {
             let _ = writeln!(text, "{group}: {:?}", self.newest_configuration(*group));
             for node in replicas {
@@ -210,12 +210,14 @@ impl World {
         self.queue.at(now + lasts, SimulationEvent::Start(node));
     }
 
-    /// Returns the groups in which a replica lost its disk.
+    /// Returns the groups in which a replica lost its disk. Includes the groups that a scale has removed, because nodes
+    /// delete the loss certificates of such groups.
     #[must_use]
     pub fn wiped_groups(&self) -> BTreeSet<GroupId> {
         let wiped = |node: &NodeId| self.hosts[node].wiped_in.is_some();
         let groups = self.plan.groups.iter().filter(|g| g.replicas.iter().any(wiped));
-        groups.map(|g| g.group).collect()
+        let removed = self.plan.moves.iter().flat_map(|moves| &moves.removed_groups);
+        groups.chain(removed).map(|g| g.group).collect()
     }
 
     /// Checks a node's disk after a crash. Examines the entries that the disk marks as committed.

@@ -1,6 +1,7 @@
 //! Checks a finished run. All checkers examine the responses to clients and the data on the disks.
 
 use super::inspect::Inspection;
+use super::moves::judge::JoinedLogs;
 use super::plan::{Plan, Profile};
 use super::watcher::Watcher;
 use super::world::RunFailure;
@@ -31,6 +32,8 @@ pub struct Evidence<'a> {
     pub primaries: BTreeMap<GroupId, NodeId>,
     /// Groups in which a replica lost its disk, which may have held the only copy of some data.
     pub wiped: BTreeSet<GroupId>,
+    /// The logs of all groups, in runs with slot moves.
+    pub joined: Option<JoinedLogs>,
 }
 
 /// Runs all checkers. Returns the number of acknowledged writes that were lost. Loss certificates list all of these
@@ -44,6 +47,7 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
     } = evidence;
     let logs: BTreeMap<GroupId, SurvivingLog> = (evidence.primaries.iter())
         .filter_map(|(group, node)| Some((*group, disks.get(&(*group, *node))?.surviving_log())))
+        .chain(evidence.joined.iter().flat_map(JoinedLogs::logs))
         .collect();
     // If clock rates differ by more than the drift limit, leases guarantee nothing. Reads that depend on leases are not
     // checked.
@@ -66,9 +70,12 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
         }
     }
     let lost = lost_writes(evidence, &logs)?;
-    none(judged, "sessions", sessions::check(judged, &logs).violations)?;
+    let mut violations = sessions::check(judged, &logs).violations;
+    violations.retain(|violation| !is_loss_at_an_earlier_owner(judged, violation, &logs));
+    none(judged, "sessions", violations)?;
     if !beyond {
-        let mut violations = staleness::check(history, &logs).violations;
+        let adjusted = (evidence.joined.as_ref()).map(|joined| joined.with_versions_as_indices(history));
+        let mut violations = staleness::check(adjusted.as_ref().unwrap_or(history), &logs).violations;
         violations.retain(|violation| survived(history, violation, &logs));
         none(history, "staleness", violations)?;
     }
@@ -153,6 +160,20 @@ fn survived(history: &History, violation: &Violation, logs: &BTreeMap<GroupId, S
         .and_then(|place| history.operations().get(*place));
     let position = read.and_then(Operation::position);
     position.is_none_or(|(group, at)| logs.get(&group).is_none_or(|log| log.contains(at)))
+}
+
+/// Returns whether a session missed a write that an `async` group lost before the key moved to another group. Only the
+/// earlier owner can report that loss. `docs/scaling.md` states this limit.
+fn is_loss_at_an_earlier_owner(
+    history: &History,
+    violation: &Violation,
+    logs: &BTreeMap<GroupId, SurvivingLog>,
+) -> bool {
+    let mut positions = (violation.operations.iter()).map(|place| history.operations()[*place].position());
+    let (Some(Some((later, _))), Some(Some((earlier, at)))) = (positions.next(), positions.next()) else {
+        return false;
+    };
+    later != earlier && logs.get(&earlier).is_some_and(|log| !log.contains(at))
 }
 
 fn has_lease_proof(operation: &Operation) -> bool {

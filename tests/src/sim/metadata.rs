@@ -100,6 +100,11 @@ impl MetadataStore {
         &self.configurations[&group]
     }
 
+    /// Stores the first configuration of a new group.
+    pub fn create(&mut self, group: GroupId, first: GroupConfiguration) {
+        self.configurations.insert(group, first);
+    }
+
     /// Returns all current configurations.
     #[must_use]
     pub fn all(&self) -> &BTreeMap<GroupId, GroupConfiguration> {

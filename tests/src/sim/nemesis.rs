@@ -78,7 +78,7 @@ impl World {
         self.plan.groups[place].group
     }
 
-    fn crash(&mut self, node: NodeId, lasts: Time) {
+    pub(super) fn crash(&mut self, node: NodeId, lasts: Time) {
         // If not every write is synced, a crash can lose acknowledged writes. In that case, crash the node only if its
         // groups could tolerate the loss of its disk.
         let may = self.plan.fsync == Fsync::Always || self.may_be_wiped(node);
@@ -169,7 +169,7 @@ impl World {
 
     /// Cuts the given directed links and restores them later. In a quarter of the cases, the links are restored one by
     /// one ("swizzle", as in FoundationDB).
-    fn partition(&mut self, links: Vec<(Endpoint, Endpoint)>, lasts: Time) {
+    pub(super) fn partition(&mut self, links: Vec<(Endpoint, Endpoint)>, lasts: Time) {
         for (from, to) in &links {
             self.network.partition(*from, *to);
         }

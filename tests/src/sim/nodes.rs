@@ -40,6 +40,7 @@ impl World {
 
     fn boot(&mut self, node: NodeId, boot: BootId) -> Result<(), StorageError> {
         let (template, planted) = (self.plan.options.clone(), self.planted);
+        let tap = self.plan.moves.as_ref().map(|_| self.moves.entries.clone());
         let cores: Cores = Box::new(move |options, restored, now| {
             // The keyspaces of a run can have different modes, but share the other options.
             let options = Options {
@@ -48,9 +49,13 @@ impl World {
                 mode: options.mode,
                 ..template.clone()
             };
+            let group = options.group;
             let mut core = OrderedReplica::new(options, restored, now);
             planted.plant_in_core(&mut core);
-            Box::new(core)
+            match &tap {
+                Some(tap) => tap.wrap(group, core),
+                None => Box::new(core),
+            }
         });
         let Some(host) = self.hosts.get_mut(&node) else {
             return Ok(());
@@ -58,7 +63,8 @@ impl World {
         host.boot(self.now, boot, self.plan.settings(node), cores, planted)?;
         let recorded = host.disk_version;
         self.deliver(node, Event::DiskVersion { recorded });
-        self.deliver(node, Event::Map(self.plan.map.clone()));
+        let map = self.first_map(node);
+        self.deliver(node, Event::Map(map));
         Ok(())
     }
 
@@ -86,6 +92,7 @@ impl World {
             self.deliver(node, Event::Tick { disk_healthy: !overdue });
         }
         self.queue.at(self.now + every, SimulationEvent::Tick(node, boot));
+        self.host_drivers(node);
     }
 
     /// Delivers a message from another replica.

@@ -5,6 +5,7 @@
 
 use super::faults::Fault;
 use super::metadata::MetadataQuality;
+use super::moves::plan::MovePlan;
 use super::network::Quality;
 use super::rng::Rng;
 use super::time::{MS, SEC, Time, US};
@@ -84,14 +85,17 @@ pub struct PlanOptions {
     pub profile: Profile,
     /// Whether clients run transactions. If so, no keyspace uses `async` mode.
     pub transactions: bool,
+    /// Whether keyspaces grow and shrink during the run.
+    pub moves: bool,
 }
 
 impl PlanOptions {
-    /// Returns the prefix of regression seeds that run with these settings: `t` with transactions, otherwise `r` for
-    /// `raft`, `p` for `paxos`, and none for the default plans.
+    /// Returns the prefix of regression seeds that run with these settings: `m` with moves, otherwise `t` with
+    /// transactions, otherwise `r` for `raft`, `p` for `paxos`, and none for the default plans.
     #[must_use]
     pub fn seed_prefix(self) -> &'static str {
         match self.mode {
+            _ if self.moves => "m",
             _ if self.transactions => "t",
             Some(Mode::Raft) => "r",
             Some(Mode::Paxos) => "p",
@@ -202,12 +206,17 @@ pub struct Plan {
     pub healing: Time,
     /// Coordinators and their clients, in runs with transactions.
     pub transactions: Option<TransactionPlan>,
+    /// The operator and the drivers, in runs with slot moves.
+    pub moves: Option<MovePlan>,
 }
 
 impl Plan {
     /// Returns the plan of a seed.
     #[must_use]
     pub fn of(seed: u64, choice: PlanOptions) -> Plan {
+        if choice.moves {
+            return super::moves::plan::of(seed, choice);
+        }
         if choice.transactions {
             return super::transactions::plan::of(seed, choice);
         }
@@ -271,6 +280,7 @@ impl Plan {
             safety: rng.range(8, 14) * SEC,
             healing: 20 * SEC,
             transactions: None,
+            moves: None,
             nodes,
             map,
             groups,
@@ -281,9 +291,18 @@ impl Plan {
     /// Returns the replication mode of a group.
     #[must_use]
     pub fn mode_of(&self, group: GroupId) -> Mode {
-        self.map
-            .keyspace_of(group)
-            .map_or(self.mode, |keyspace| keyspace.options.mode)
+        let removed = || {
+            let mut groups = self.moves.as_ref()?.removed_groups.iter();
+            self.map.keyspace(groups.find(|plan| plan.group == group)?.keyspace)
+        };
+        let keyspace = self.map.keyspace_of(group).or_else(removed);
+        keyspace.map_or(self.mode, |keyspace| keyspace.options.mode)
+    }
+
+    /// Returns the groups at the start of the run, with the keys that clients use.
+    #[must_use]
+    pub fn first_groups(&self) -> &[GroupPlan] {
+        self.moves.as_ref().map_or(&self.groups, |moves| &moves.first_groups)
     }
 
     /// Returns the limits of the state machines, which a node derives from the keyspace.

@@ -15,13 +15,20 @@ impl World {
         }
         let lane = &mut self.lanes[number];
         let process = &mut self.processes[lane.process];
-        lane.begin(self.now, &self.plan.load, self.plan.mode, &self.plan.groups, process);
+        lane.begin(
+            self.now,
+            &self.plan.load,
+            self.plan.mode,
+            self.plan.first_groups(),
+            process,
+        );
         self.attempt(number);
     }
 
     /// Sends the next attempt of a lane's operation.
     pub(super) fn attempt(&mut self, number: usize) {
         let watcher = number.checked_sub(self.lanes.len());
+        let routed = watcher.is_none().then(|| self.route_lane(number)).flatten();
         let group = match watcher {
             Some(watcher) => Some(self.watchers[watcher].group),
             None => self.lanes[number].group(),
@@ -29,12 +36,7 @@ impl World {
         let Some(group) = group else {
             return;
         };
-        let replicas = self
-            .plan
-            .groups
-            .iter()
-            .find(|g| g.group == group)
-            .map_or(&[][..], |g| &g.replicas);
+        let replicas = routed.as_deref().unwrap_or(self.plan.map.replicas(group));
         let (now, timeout) = (self.now, self.plan.load.timeout);
         let attempt = match watcher {
             Some(watcher) => Some(self.watchers[watcher].attempt(now, timeout, replicas)),
@@ -128,6 +130,9 @@ impl World {
         );
         if !awaited {
             return;
+        }
+        if let Ok(answered) = result {
+            self.note_served(caller.lane, answered);
         }
         let ids_ahead_ms = self.ids_ahead_ms();
         let lane = &mut self.lanes[caller.lane];

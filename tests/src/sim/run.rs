@@ -131,14 +131,19 @@ pub fn finish(world: &mut World) -> u64 {
     world.run_under_load(World::is_settled);
     world.load = false;
     world.wait("progress (replicas in sync)", due, World::is_settled);
-    world.wait("progress (clients done)", due, |w| !w.lanes.iter().any(Lane::is_busy));
+    world.wait("progress (clients done)", due, |w| {
+        !w.lanes.iter().any(Lane::is_busy) && w.are_batches_done()
+    });
     world.write_all(due);
     // Wait until all replicas have applied all entries, or a final read could return an old value. Sessions do not
     // prevent that: a client starts a new session if a failover lost writes that it had seen, and even a lagging
     // replica may serve a new session.
     world.wait("progress (all applied)", due, World::is_quiet);
     let finals = world.read_all(due);
-    fleeting::values_go(world, due);
+    if world.plan.moves.is_none() {
+        // In runs with moves, the batch clients write values that expire.
+        fleeting::values_go(world, due);
+    }
     world.wait("progress (all applied)", due, World::is_quiet);
     world.wait("progress (watches)", due, World::are_watches_done);
     conclude(world, finals)
@@ -159,6 +164,13 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
             return 0;
         }
     };
+    let joined = match world.judge_moves(&disks) {
+        Ok(joined) => joined,
+        Err(failure) => {
+            world.fail(failure.property, failure.reason);
+            return 0;
+        }
+    };
     let logs = world.lanes.iter_mut().flat_map(Lane::take_logs);
     let evidence = Evidence {
         plan: &world.plan,
@@ -167,6 +179,7 @@ fn conclude(world: &mut World, finals: BTreeMap<Bytes, Seen>) -> u64 {
         disks,
         primaries: world.primaries(),
         wiped: world.wiped_groups(),
+        joined,
     };
     let watched = watches_reported_all(&world.watchers, &evidence);
     match judge(&evidence).and_then(|lost| watched.map(|()| lost)) {
@@ -207,7 +220,7 @@ impl World {
     }
 
     fn all_keys(&self) -> Vec<(GroupId, Bytes)> {
-        let groups = self.plan.groups.iter();
+        let groups = self.plan.first_groups().iter();
         groups
             .flat_map(|g| g.keys.iter().map(|key| (g.group, key.clone())))
             .collect()

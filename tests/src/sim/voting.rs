@@ -62,7 +62,8 @@ impl World {
         };
         let groups = self.plan.groups.iter().filter(is_tested);
         let groups: Vec<GroupId> = groups.map(|plan| plan.group).collect();
-        if groups.is_empty() {
+        // Moves need the metadata store, and can remove the groups.
+        if groups.is_empty() || self.plan.moves.is_some() {
             return;
         }
         self.set_store_away(true);

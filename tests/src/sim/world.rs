@@ -8,6 +8,7 @@ use super::client::{Lane, Process};
 use super::faults::Fault;
 use super::host::{Caller, Host, LaneAttempt};
 use super::metadata::{Change, MetadataStore};
+use super::moves::{MoveEvent, Moves};
 use super::nemesis::FaultEnd;
 use super::network::{Delivery, Endpoint, Network};
 use super::plan::Plan;
@@ -127,6 +128,8 @@ pub enum SimulationEvent {
     Relief(FaultEnd),
     /// An event of the transaction simulation.
     Transactions(TransactionSimEvent),
+    /// An event of the simulation of slot moves.
+    Moves(MoveEvent),
 }
 
 /// Why a run failed.
@@ -142,7 +145,7 @@ pub struct RunFailure {
 
 /// The simulated cluster, its clients and its environment.
 pub struct World {
-    /// The plan.
+    /// The plan. In runs with moves, its map and its groups follow the metadata store.
     pub plan: Plan,
     /// The true time.
     pub now: Time,
@@ -162,6 +165,8 @@ pub struct World {
     pub processes: Vec<Process>,
     /// Coordinators, their clients, and all calls to groups.
     pub transactions: Transactions,
+    /// Cluster maps, drivers of slot moves, and batch clients.
+    pub moves: Moves,
     /// Random numbers for faults.
     pub nemesis: Rng,
     /// Random numbers for everything else.
@@ -216,6 +221,7 @@ impl World {
         let transactions = Transactions::new(&plan);
         World {
             transactions,
+            moves: Moves::new(&plan),
             network: Network::new(rng.fork(), plan.quality),
             nemesis: rng.fork(),
             metadata,
@@ -252,6 +258,7 @@ impl World {
             self.queue.at(MS, SimulationEvent::Again(self.lanes.len() + watcher));
         }
         self.begin_transactions();
+        self.begin_moves();
         if !self.plan.faults.is_empty() {
             let at = self.nemesis.range(0, self.plan.fault_every);
             self.queue.at(at, SimulationEvent::Strike);
@@ -319,6 +326,7 @@ impl World {
             SimulationEvent::Isolate(..) => {}
             SimulationEvent::Relief(relief) => self.relieve(relief),
             SimulationEvent::Transactions(step) => self.transaction_step(step),
+            SimulationEvent::Moves(event) => self.move_event(event),
         }
     }
 

@@ -123,6 +123,7 @@ impl Story {
     pub(super) fn look_up(&mut self, name: &str, settle: bool) -> CommandOutput {
         let transaction = self.transaction(name)?;
         let want = CoordinatorRequest::LookUp {
+            home_slot: None,
             id: transaction.id,
             places: transaction
                 .writes

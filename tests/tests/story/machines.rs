@@ -107,7 +107,8 @@ impl Story {
         let caller = match one.owner {
             Owner::Node(..) => "a group",
             Owner::Coordinator(..) => "the coordinator",
-            Owner::Client(..) => "a client",
+            Owner::Client(..) | Owner::Batch(..) => "a client",
+            Owner::Driver(..) => "a slot move",
             Owner::Backup(_) => "a backup",
         };
         let names = GROUPS.into_iter().zip(&self.world.plan.groups);

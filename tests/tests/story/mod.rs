@@ -78,6 +78,7 @@ fn world(planted: PlantedBug) -> World {
         mode: Some(Mode::Sync),
         profile: Profile::Calm,
         transactions: true,
+        moves: false,
     };
     let fits = |plan: &Plan| {
         let all_three = plan.nodes.len() == 3 && plan.groups.len() == 3 && plan.groups[0].replicas.len() == 3;

@@ -12,11 +12,12 @@ use anyhow::{Context, Result};
 
 use crate::workspace::{Metadata, Package};
 
-const PURE: [&str; 4] = [
+const PURE: [&str; 5] = [
     "fulcrum-types",
     "fulcrum-replication",
     "fulcrum-placement",
     "fulcrum-two-phase",
+    "fulcrum-slot-move",
 ];
 
 /// Crates with a runtime, a transport, a clock, randomness or I/O.
@@ -28,10 +29,11 @@ const IMPURE_CRATES: [&str; 30] = [
 ];
 
 /// The workspace crates that a crate may depend on. A crate that is not listed may depend on all.
-const LAYERS: [(&str, &[&str]); 10] = [
+const LAYERS: [(&str, &[&str]); 11] = [
     ("fulcrum-types", &[]),
     ("fulcrum-replication", &["fulcrum-types"]),
     ("fulcrum-two-phase", &["fulcrum-types"]),
+    ("fulcrum-slot-move", &["fulcrum-types"]),
     ("fulcrum-placement", &["fulcrum-types"]),
     (
         "fulcrum-common",
@@ -45,6 +47,7 @@ const LAYERS: [(&str, &[&str]); 10] = [
             "fulcrum-common",
             "fulcrum-replication",
             "fulcrum-placement",
+            "fulcrum-slot-move",
         ],
     ),
     (

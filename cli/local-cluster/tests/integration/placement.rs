@@ -1,7 +1,7 @@
 //! Rebuild after the loss of a node, and drain of another node. Groups regain all their replicas, no data is lost, and
-//! primaries are spread evenly.
+//! primaries are spread evenly. A new node receives its share.
 
-use fulcrum_client::{Client, Config, KeyspaceSpec};
+use fulcrum_client::{Client, Config, GroupStatus, KeyspaceSpec, Traffic};
 use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_placement::{ClusterState, PlacementTimeouts, assess};
 use fulcrum_shard_node::config::TimesConfig;
@@ -13,15 +13,15 @@ use tokio::time::Instant;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KEYS: u32 = 400;
 
-async fn start() -> LocalCluster {
+async fn start(nodes: u64, zones: u64, rebalance_after: Duration) -> LocalCluster {
     let times = TimesConfig {
         node_lease: Duration::from_millis(1500),
         placement_check: Duration::from_millis(100),
         ..TimesConfig::default()
     };
     let options = LocalClusterOptions {
-        nodes: 4,
-        zones: 3,
+        nodes,
+        zones,
         times,
         ..LocalClusterOptions::default()
     };
@@ -30,6 +30,7 @@ async fn start() -> LocalCluster {
         rebuild_after: Duration::from_secs(1),
         rebalance_interval: Duration::from_millis(200),
         failover_cooldown: Duration::from_secs(1),
+        rebalance_after,
         ..PlacementTimeouts::default()
     };
     cluster.store().set_placement_settings(&hasty).await.unwrap();
@@ -103,7 +104,7 @@ async fn lost_voters_are_replaced_without_data_loss() {
 }
 
 async fn lose_and_drain_nodes(mode: &str) {
-    let mut cluster = start().await;
+    let mut cluster = start(4, 3, Duration::ZERO).await;
     let client = client(&cluster).await;
     let spec = KeyspaceSpec {
         mode: Some(mode.to_owned()),
@@ -153,6 +154,65 @@ async fn lose_and_drain_nodes(mode: &str) {
     users.put("after", "all").await.unwrap();
     for i in 0..KEYS {
         assert!(users.get(key(i)).await.unwrap().value.is_some(), "{}", key(i));
+    }
+    assert_eq!(cluster.stop().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_receives_its_share_in_every_mode() {
+    const MODES: [&str; 4] = ["sync", "async", "raft", "paxos"];
+    let mut cluster = start(3, 0, Duration::from_millis(500)).await;
+    let client = client(&cluster).await;
+    for mode in MODES {
+        let spec = KeyspaceSpec {
+            mode: Some(mode.to_owned()),
+            groups: Some(1),
+            ..KeyspaceSpec::default()
+        };
+        client.admin().create_keyspace(mode, spec).await.unwrap();
+        for i in 0..20 {
+            client.keyspace(mode).put(key(i), mode).await.unwrap();
+        }
+    }
+    // Six nodes share 12 replicas.
+    let mut added = Vec::new();
+    for _ in 0..3 {
+        added.push(cluster.add_node(None).await.unwrap());
+    }
+    let has_share = |c: &ClusterState| added.iter().all(|node| holds(c, *node) == 2);
+    let leads = |c: &ClusterState| primaries(c).values().all(|led| *led <= 1);
+    until(&cluster, "balanced", |c| is_whole(c) && has_share(c) && leads(c)).await;
+    for (mode, i) in MODES.into_iter().flat_map(|mode| (0..20).map(move |i| (mode, i))) {
+        let found = client.keyspace(mode).get(key(i)).await.unwrap().value.unwrap();
+        assert_eq!(found.value, mode);
+    }
+    assert_eq!(cluster.stop().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_names_the_hottest_slots() {
+    let cluster = LocalCluster::start(LocalClusterOptions::default()).await.unwrap();
+    let client = client(&cluster).await;
+    let spec = KeyspaceSpec {
+        groups: Some(2),
+        ..KeyspaceSpec::default()
+    };
+    client.admin().create_keyspace("users", spec).await.unwrap();
+    let map = cluster.store().load_map().await.unwrap();
+    let slot = |key: &str| Some(map.keyspace_by_name("users").unwrap().slot_of(key.as_bytes()));
+    let (users, began) = (client.keyspace("users"), Instant::now());
+    loop {
+        users.put("large", vec![0; 20_000]).await.unwrap();
+        for _ in 0..20 {
+            users.get("popular").await.unwrap();
+        }
+        let groups = client.admin().status(None).await.unwrap().groups;
+        let traffic = Traffic::sum(&groups.iter().map(GroupStatus::traffic).collect::<Vec<_>>());
+        let hottest = |measure| traffic.hottest_by(measure).map(|(slot, _)| slot);
+        if (hottest(|rate| rate.requests), hottest(|rate| rate.bytes)) == (slot("popular"), slot("large")) {
+            break;
+        }
+        assert!(began.elapsed() < TIMEOUT, "{traffic:?}");
     }
     assert_eq!(cluster.stop().await, []);
 }

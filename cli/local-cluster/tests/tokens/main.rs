@@ -405,6 +405,12 @@ async fn operator_commands_require_admin_and_are_audited() {
         spec: None,
     };
     assert_eq!(needs(calls.admin.alter_keyspace(alter).await).unwrap(), "a:admin");
+    let scale = v1::ScaleKeyspaceRequest {
+        name: "a".into(),
+        groups: 2,
+        cancel: false,
+    };
+    assert_eq!(needs(calls.admin.scale_keyspace(scale).await).unwrap(), "a:admin");
     let drop = v1::DropKeyspaceRequest {
         name: "a".into(),
         force: false,

@@ -414,6 +414,8 @@ macro_rules! not_needed {
 not_needed!(
     create_keyspace(CreateKeyspaceRequest) -> Keyspace,
     alter_keyspace(AlterKeyspaceRequest) -> Keyspace,
+    scale_keyspace(ScaleKeyspaceRequest) -> Keyspace,
+    list_moves(ListMovesRequest) -> ListMovesResponse,
     list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse,
     get_keyspace(GetKeyspaceRequest) -> Keyspace,
     drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse,

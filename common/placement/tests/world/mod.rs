@@ -29,6 +29,7 @@ pub struct World {
     pub hand_overs: usize,
     pub rebuilds: usize,
     pub rebuilt: usize,
+    pub relocations: usize,
     /// For each group, how many seconds it has had an even number of voters.
     even: BTreeMap<GroupId, u64>,
     /// The longest time for which any group had an even number of voters, in seconds.
@@ -41,6 +42,7 @@ pub fn settings() -> PlacementTimeouts {
         rebuilds: 2,
         rebalance_interval: Duration::from_secs(3),
         failover_cooldown: Duration::from_secs(10),
+        rebalance_after: Duration::from_secs(20),
     }
 }
 
@@ -75,6 +77,7 @@ impl World {
                 wanted,
                 placed: replicas,
                 configuration,
+                moving: false,
             };
             cluster_state.groups.insert(id, entry);
         }
@@ -87,6 +90,7 @@ impl World {
             hand_overs: 0,
             rebuilds: 0,
             rebuilt: 0,
+            relocations: 0,
             even: BTreeMap::new(),
             longest_even: 0,
         }
@@ -104,6 +108,18 @@ impl World {
 
     pub fn set_alive(&mut self, node: u64, alive: bool) {
         self.cluster_state.nodes.get_mut(&NodeId(node)).unwrap().alive = alive;
+    }
+
+    /// Adds a live node and returns its number.
+    pub fn add_node(&mut self, zone: Option<String>) -> u64 {
+        let number = self.cluster_state.nodes.len() as u64 + 1;
+        let entry = NodeEntry {
+            zone,
+            alive: true,
+            draining: false,
+        };
+        self.cluster_state.nodes.insert(NodeId(number), entry);
+        number
     }
 
     pub fn now(&self) -> Mono {
@@ -283,6 +299,7 @@ impl World {
                 c.replicas.clone_from(replicas);
                 *c = c.clone().stored_in(c.store_version().next());
                 self.rebuilds += usize::from(*reason == fulcrum_placement::Reason::Rebuild);
+                self.relocations += usize::from(*reason == fulcrum_placement::Reason::Rebalance);
             }
             Effect::HandOver { group, from, to } => {
                 let c = &mut self.cluster_state.groups.get_mut(group).unwrap().configuration;

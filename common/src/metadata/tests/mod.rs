@@ -4,6 +4,7 @@ mod cluster;
 mod durability;
 mod embedded;
 mod placing;
+mod scaling;
 mod stored_map;
 mod tokens;
 

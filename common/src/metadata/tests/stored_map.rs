@@ -50,6 +50,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             slots: SlotTable::new(slots).unwrap(),
             dropping: false,
             alteration: Default::default(),
+            scaling: Default::default(),
         };
         // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
         // scans all groups of the map.

@@ -170,11 +170,13 @@ fn transactional() -> Vec<Command> {
             id: id(8),
             fingerprint: Some(fingerprint),
             cause: AbortCause::Client,
+            home_slot: Some(fulcrum_types::Slot(1023)),
         }),
         Command::Decide(Decide {
             id: id(9),
             fingerprint: None,
             cause: AbortCause::Expired,
+            home_slot: None,
         }),
         Command::Resolve(aborts.into_iter().chain([abort_of_any, commit]).collect()),
         Command::Forget(vec![id(10), id(11)]),

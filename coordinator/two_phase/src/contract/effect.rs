@@ -16,6 +16,7 @@ pub struct CallId(pub u64);
 pub enum Effect {
     /// Calls a group. The event loop finds the right replica, follows redirects and repeats lost calls, because every
     /// operation is idempotent. The call ends with [`Input::Answered`](super::Input), at the deadline at the latest.
+    /// An operation with a home slot goes to that slot's current owner, which may differ from `to`.
     Call {
         /// The id of the call.
         call: CallId,
@@ -34,7 +35,8 @@ pub enum Effect {
         /// The request.
         request: RequestId,
         /// The response or an error: [`RequestError::Aborted`] after an abort, [`RequestError::Unknown`] if the
-        /// transaction may still commit.
+        /// transaction may still commit. After [`RequestError::WrongGroup`], the caller can plan the same request again
+        /// with a newer cluster map.
         result: Result<Reply, RequestError>,
     },
     /// Reports a fact for metrics and logs.
@@ -53,6 +55,9 @@ pub enum Reply {
         receipts: Vec<Receipt>,
         /// Number of replication rounds that the response waited for.
         rounds: u32,
+        /// Whether each key was certainly written in the group that the plan names. If not, an earlier request may have
+        /// committed the transaction before a slot move, and `parts` names the groups of that time.
+        as_planned: bool,
     },
     /// A condition did not hold, so this attempt can never commit.
     ConditionFailed {

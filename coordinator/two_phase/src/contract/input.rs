@@ -2,7 +2,7 @@
 
 use super::effect::CallId;
 use super::plan::{Plan, PlannedRead};
-use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, TransactionId};
+use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Slot, TransactionId};
 
 /// Identifies a client's request and its reply. The caller never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,6 +48,8 @@ pub enum Input {
         /// Candidates for the transaction's home group, which must be among them. The core queries all candidates and
         /// combines their answers. If `settle` is set, there must be exactly one candidate.
         places: Vec<Participant>,
+        /// The slot of the first written key, if the only candidate was derived from that key.
+        home_slot: Option<Slot>,
         /// Aborts the transaction with this cause unless it is decided, so that the outcome is definite.
         settle: Option<AbortCause>,
         /// When the client stops waiting.

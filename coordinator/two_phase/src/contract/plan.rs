@@ -1,7 +1,7 @@
 //! A client's request, split by group. The caller builds the plan from the request and the cluster map.
 
 use bytes::Bytes;
-use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, TransactionId};
+use fulcrum_types::{Fingerprint, LogPosition, Part, Participant, Priority, Slot, TransactionId};
 
 /// A transaction to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,9 @@ pub struct Plan {
     /// The home group: the group of the first written key, or of the first condition if nothing is written. It has no
     /// meaning in a read-only plan.
     pub home: Participant,
+    /// The slot of the key that determines the home group. The decision moves with this slot, so another coordinator
+    /// may plan the same attempt with other groups. `None` is safe only if slots never move.
+    pub home_slot: Option<Slot>,
     /// One part for each group, ordered by group. Not empty. The home group has a part, too.
     pub parts: Vec<PlannedPart>,
 }

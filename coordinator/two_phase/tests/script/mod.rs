@@ -23,6 +23,8 @@
 //! | `stand MS` | time passes, and nothing arrives |
 //! | `records`, `flights`, `status A`, `value g1.x` | print records, calls in flight, a coordinator's status, a value |
 //!
+//! With the word `by_slot`, a commit or lookup names its home slot, as it must wherever slots can move.
+//!
 //! An `ITEM` of a commit is one of these:
 //! - a write: `g1.x=v`
 //! - a condition: `g1.x?absent`, `g1.x?exists`, `g1.x?v@3` (version) or `g1.x?=v` (value)
@@ -35,7 +37,7 @@ use fulcrum_core_testing::golden;
 use fulcrum_two_phase::{Coordinate, Input, Plan, PlannedPart, PlannedRead, RequestId};
 use fulcrum_types::{
     AbortCause, Condition, Fingerprint, KeyCondition, KeyWrite, MapVersion, Mutation, Part, Priority, ReadCheck,
-    RequestError, TransactionId, Version,
+    RequestError, Slot, TransactionId, Version,
 };
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -71,6 +73,10 @@ fn name(word: Option<&&str>) -> Result<char, String> {
 
 fn option<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
     words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+}
+
+fn home_slot(words: &[&str]) -> Option<Slot> {
+    words.contains(&"by_slot").then_some(Slot(7))
 }
 
 fn deadline(words: &[&str]) -> Result<u64, String> {
@@ -177,6 +183,7 @@ impl Script {
                     request,
                     id,
                     places: places?,
+                    home_slot: home_slot(rest),
                     settle: rest.contains(&"settle").then_some(AbortCause::Client),
                     deadline,
                 }
@@ -210,6 +217,7 @@ impl Script {
             priority: Priority(priority),
             fingerprint: Fingerprint(hash.finish().into()),
             home: place(written.or(first).ok_or("the transaction is empty")?),
+            home_slot: home_slot(words),
             parts: planned.collect(),
         })
     }
@@ -296,6 +304,7 @@ impl Script {
             "LOCKED" => RequestError::Locked {
                 by: self.id(words.get(3))?,
             },
+            "SLOT_MOVING" => RequestError::SlotMoving,
             "NOT_READY" => RequestError::NotReady,
             "PAUSED_FOR_BACKUP" => RequestError::PausedForBackup,
             "NOT_ENOUGH_REPLICAS" => RequestError::NotEnoughReplicas { have: 1, need: 2 },

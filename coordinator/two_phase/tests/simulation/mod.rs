@@ -263,6 +263,7 @@ impl Simulation {
             priority: Priority(id),
             fingerprint: Fingerprint(hash.finish().into()),
             home,
+            home_slot: None,
             parts,
         }
     }
@@ -299,6 +300,7 @@ impl Simulation {
             priority: Priority(id),
             fingerprint: Fingerprint(hash.finish().into()),
             home: place(home),
+            home_slot: None,
             parts: planned.collect(),
         })
     }
@@ -371,6 +373,7 @@ impl Simulation {
             request,
             id: plan.id,
             places: vec![home],
+            home_slot: None,
             settle,
             deadline: this.world.deadline(1_000),
         });
@@ -550,6 +553,7 @@ impl Simulation {
             priority: Priority::default(),
             fingerprint: Fingerprint(0),
             home: place(1),
+            home_slot: None,
             parts: parts.collect(),
         };
         self.send(Asked::Validity(values), |this, request| Input::Commit {

@@ -282,6 +282,7 @@ impl World {
                         id: *id,
                         fingerprint: Some(held.fingerprint),
                         cause: AbortCause::Abandoned,
+                        home_slot: None,
                     };
                     calls.push((*id, held.home, TransactionOperation::Decide(decide)));
                 }
@@ -382,7 +383,9 @@ impl World {
                 }
                 Ok(TransactionAnswer::Done)
             }
-            TransactionOperation::LookUp(id) => group.look_up(*id, now).map(TransactionAnswer::State),
+            TransactionOperation::LookUp(id) | TransactionOperation::LookUpBySlot { id, .. } => {
+                group.look_up(*id, now).map(TransactionAnswer::State)
+            }
             TransactionOperation::Validate { reads, .. } => Ok(TransactionAnswer::Validation(group.validate(reads))),
             TransactionOperation::Read { .. } | TransactionOperation::List { .. } => Err(RequestError::NotReady),
         }

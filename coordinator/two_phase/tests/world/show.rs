@@ -68,6 +68,14 @@ pub fn operation(operation: &TransactionOperation) -> String {
             format!("commit {} with {}", id(prepare.id), parts(&prepare.votes))
         }
         TransactionOperation::Prepare(prepare) => format!("prepare {}", id(prepare.id)),
+        TransactionOperation::Decide(decide) if decide.home_slot.is_some() => {
+            format!(
+                "decide {} as the slot's owner: abort: {}",
+                id(decide.id),
+                cause(decide.cause)
+            )
+        }
+        TransactionOperation::LookUpBySlot { id: one, .. } => format!("look up {} as the slot's owner", id(*one)),
         TransactionOperation::Decide(decide) => format!("decide {}: abort: {}", id(decide.id), cause(decide.cause)),
         TransactionOperation::Resolve(all) => {
             format!("resolve {}", all.iter().map(resolution).collect::<Vec<_>>().join(", "))
@@ -151,6 +159,7 @@ fn reply(reply: &Reply) -> String {
             parts: all,
             receipts,
             rounds,
+            ..
         } => format!(
             "committed {} in {rounds} rounds, proved by {}",
             parts(all),

@@ -43,12 +43,12 @@ impl ClusterTracker {
         status.nodes.iter().map(node).collect()
     }
 
-    /// Omits the groups of keyspaces that are being dropped.
+    /// Omits retired groups, and the groups of keyspaces that are being dropped.
     pub(crate) fn groups(&mut self, map: &ClusterMap, status: &StatusResponse, now_ms: u64) -> Vec<Group> {
         let convert = |wire: &wire::Group| {
             let keyspace = map
                 .keyspace_of(GroupId(wire.id))
-                .filter(|keyspace| !keyspace.dropping)?;
+                .filter(|keyspace| !keyspace.dropping && !wire.retired)?;
             Some(group(wire, &keyspace.options))
         };
         let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
@@ -159,6 +159,9 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
                 bytes: groups.iter().map(|group| group.bytes).sum(),
                 lost: losses().map(|one| one.acknowledged_lost).sum(),
                 lost_unknown: losses().any(|one| !one.extent_known),
+                scale: None,
+                retired: keyspace.scaling.retired.iter().map(|group| group.0).collect(),
+                hot_slots: Vec::new(),
             }
         })
         .collect()

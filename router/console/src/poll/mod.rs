@@ -10,6 +10,7 @@ pub(crate) mod cluster;
 mod counters;
 pub(crate) mod history;
 mod probe;
+pub(crate) mod slots;
 mod traffic;
 
 use crate::model::{Cluster, InDoubt, Snapshot};
@@ -26,6 +27,7 @@ use fulcrum_router::{Inspector, NodeAnswers};
 use fulcrum_types::{GroupId, NodeId, TransactionId};
 use history::History;
 use probe::Probe;
+use slots::SlotTracker;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -107,6 +109,7 @@ struct Poller {
     certificates: CertificateReader,
     in_doubt: Probe<Option<v1::ListInDoubtResponse>>,
     cluster: ClusterTracker,
+    slots: SlotTracker,
     history: History,
     traffic: TrafficMeter,
 }
@@ -134,6 +137,9 @@ impl Poller {
         }
         let certificates = self.history.certificates();
         let groups = self.cluster.groups(map, &status, time_ms);
+        let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
+        let scales = inspector.scales(&view, &answers);
+        self.slots.add(&mut keyspaces, &status, &scales, time_ms);
         let counters = Counters::read(&source.registry.gather(), &status.nodes);
         let in_doubt = self.in_doubt.last().and_then(Option::as_ref);
         self.number += 1;
@@ -150,7 +156,7 @@ impl Poller {
                 metadata,
             },
             nodes: self.cluster.nodes(&status, time_ms),
-            keyspaces: cluster::keyspaces(map, &groups, &certificates),
+            keyspaces,
             groups,
             traffic: self.traffic.measure(map, Instant::now(), counters),
             failovers: self.history.failovers(map),

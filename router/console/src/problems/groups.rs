@@ -1,12 +1,14 @@
-//! Problems of groups: no writes, less redundancy, and slow replicas.
+//! Problems of groups: no writes, less redundancy, slow replicas, and stuck slot moves.
 
 use super::Severity::{Critical, Warning};
 use super::{Problem, counted, names};
-use crate::model::{Group, GroupState};
+use crate::model::{Group, GroupState, Keyspace};
 use crate::view::View;
 
 /// Lag from which a replica counts as behind.
 const LAG_MS: u64 = 5_000;
+/// A slot move that has waited this long counts as stuck. Short waits, for example for locks, are normal.
+const STUCK_MS: u64 = 5_000;
 /// Median write latency from which the slowest replica is a problem.
 const SLOW_WRITE_MS: f64 = 25.0;
 
@@ -120,6 +122,18 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     };
     let reachable = view.snapshot.nodes.iter().filter(|node| node.reachable);
     reachable.filter_map(|node| problem(node.id)).collect()
+}
+
+/// Keyspaces whose scale makes no progress.
+pub(super) fn stuck_moves(view: &View<'_>) -> Vec<Problem> {
+    let problem = |keyspace: &&Keyspace| {
+        let scale = keyspace.scale.as_ref().filter(|scale| scale.waiting_ms >= STUCK_MS)?;
+        let what = format!("The scale of {} makes no progress: {}.", keyspace.name, scale.waiting);
+        let effect = "It continues when the cause is gone. Requests for the slots that are changing groups can fail.";
+        let problem = Problem::new("move-stuck", Warning, what, effect).command("fulcrum move list");
+        Some(problem.about_keyspace(&keyspace.name))
+    };
+    view.keyspaces.iter().filter_map(problem).collect()
 }
 
 /// The node that the commits of slow `sync` keyspaces wait for.

@@ -27,6 +27,9 @@ pub struct Proposal {
     /// Whether the command is a step of a transaction or of a backup cut. A group that has changed to `async` still
     /// commits such commands as in `sync`, because other groups rely on them.
     pub transactional: bool,
+    /// Whether the command commits as in `sync` in every mode, so that no failover loses it or an earlier entry. Steps
+    /// of slot moves need this.
+    pub protected: bool,
 }
 
 impl Proposal {
@@ -38,6 +41,7 @@ impl Proposal {
             command,
             ends_doubt: false,
             transactional: false,
+            protected: false,
         }
     }
 }

@@ -85,7 +85,8 @@ impl OrderedReplica {
         let is_requested = self.pending_mode_change().is_some_and(|change| change.to == Mode::Sync);
         let is_proposed = self.changes.proposals().any(|c| self.mode_of(c) == Mode::Sync);
         let barrier = self.primary.as_ref().map_or(Index::ZERO, |p| p.barrier);
-        let protects = self.hard.configuration.mode_change.is_some()
+        let has_protected = self.primary.as_ref().is_some_and(|p| p.has_protected);
+        let protects = (has_protected || self.hard.configuration.mode_change.is_some())
             && self.commit < barrier
             && !self.reached(true, false, |peer| peer.persisted >= barrier);
         (is_requested && self.are_all_replicas_close(now)) || is_proposed || protects
@@ -103,6 +104,7 @@ impl OrderedReplica {
     pub(super) fn protect_log(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index;
+            primary.has_protected = true;
         }
     }
 

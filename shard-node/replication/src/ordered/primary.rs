@@ -74,6 +74,8 @@ pub(super) struct Primary {
     /// last change of the voters, and the next change waits until it is committed. In `async`, it is the last index
     /// that every member must hold (mode rule 4).
     pub(super) barrier: Index,
+    /// Whether this primary has raised `barrier` to protect entries in `async`.
+    pub(super) has_protected: bool,
 }
 
 impl Primary {
@@ -137,6 +139,7 @@ impl OrderedReplica {
             slow_hand_overs: 0,
             last_transfer: 0,
             barrier: noop,
+            has_protected: false,
         });
         self.tend_time(now);
         let entry = self.next_entry(now, Payload::Noop);
@@ -183,6 +186,7 @@ impl OrderedReplica {
             command,
             ends_doubt,
             transactional,
+            protected,
         } in commands
         {
             if let Err(reason) = admitted.take_one(ends_doubt) {
@@ -199,7 +203,8 @@ impl OrderedReplica {
             }
             self.log.append(entry.clone());
             entries.push(entry);
-            if transactional && self.is_async() && self.hard.configuration.mode_change.is_some() {
+            let protected = protected || (transactional && self.hard.configuration.mode_change.is_some());
+            if protected && self.is_async() {
                 self.protect_log();
             }
         }

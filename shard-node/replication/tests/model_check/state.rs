@@ -298,6 +298,7 @@ impl State {
             command: bytes::Bytes::from_static(b"x"),
             ends_doubt: false,
             transactional: false,
+            protected: false,
         }];
         self.step(id, Input::Propose { commands });
     }

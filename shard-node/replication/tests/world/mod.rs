@@ -434,6 +434,7 @@ impl World {
                 command: bytes::Bytes::from(command.to_string()),
                 ends_doubt,
                 transactional: ends_doubt,
+                protected: false,
             })
             .collect();
         self.step(id, Input::Propose { commands });

@@ -6,8 +6,9 @@
 
 use super::value::ValueRecord;
 use bytes::{BufMut, Bytes, BytesMut};
+use fulcrum_common::record::slot_move::{get_ownership_change, put_ownership_change};
 use fulcrum_common::record::{Decoder, Malformed, get_option, put_bytes, put_option, put_varint};
-use fulcrum_types::Version;
+use fulcrum_types::{OwnershipChange, Version};
 
 /// The annotation of one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +25,10 @@ pub(super) struct EntryAnnotation {
     pub(super) expired: Vec<(Bytes, Version)>,
     /// Writes of the transactions that this entry committed. The entry's command does not include these writes.
     pub(super) became: Vec<Became>,
+    /// The slots that the entry released or adopted.
+    pub(super) ownership: Option<Box<OwnershipChange>>,
+    /// Whether the entry changed the owned slots without a release or an adoption.
+    pub(super) slots_reset: bool,
 }
 
 /// The effect of a committed transaction on one key.
@@ -43,6 +48,8 @@ mod tag {
     pub(super) const UPON_EXPIRED: u8 = 3;
     pub(super) const EXPIRED: u8 = 4;
     pub(super) const BECAME: u8 = 5;
+    pub(super) const OWNERSHIP: u8 = 6;
+    pub(super) const SLOTS_RESET: u8 = 7;
 }
 
 impl EntryAnnotation {
@@ -52,6 +59,8 @@ impl EntryAnnotation {
             && self.upon_expired.is_empty()
             && self.expired.is_empty()
             && self.became.is_empty()
+            && self.ownership.is_none()
+            && !self.slots_reset
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -83,6 +92,13 @@ impl EntryAnnotation {
                 put_bytes(buffer, &record.encode());
             });
         }
+        if let Some(change) = &self.ownership {
+            buffer.put_u8(tag::OWNERSHIP);
+            put_ownership_change(&mut buffer, change);
+        }
+        if self.slots_reset {
+            buffer.put_u8(tag::SLOTS_RESET);
+        }
         buffer.freeze()
     }
 
@@ -106,6 +122,8 @@ impl EntryAnnotation {
                     upon_expired: get_option(&mut decoder, |decoder| decoder.varint().map(Version))?,
                     record: get_option(&mut decoder, |decoder| ValueRecord::decode(decoder.bytes()?))?,
                 }),
+                tag::OWNERSHIP => annotation.ownership = Some(Box::new(get_ownership_change(&mut decoder)?)),
+                tag::SLOTS_RESET => annotation.slots_reset = true,
                 other => return Err(Malformed::Tag(other)),
             }
         }
@@ -126,6 +144,12 @@ mod tests {
     fn sample() -> EntryAnnotation {
         EntryAnnotation {
             nothing: true,
+            slots_reset: true,
+            ownership: Some(Box::new(OwnershipChange::Adopted {
+                slots: fulcrum_types::SlotSet::ALL,
+                from: 4.into(),
+                sealed_at: Default::default(),
+            })),
             unchanged: vec![0, 1023],
             upon_expired: vec![(3, Version(u64::MAX))],
             expired: vec![(Bytes::from_static(b"k"), Version(7)), (Bytes::new(), Version(0))],

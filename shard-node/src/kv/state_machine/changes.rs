@@ -6,16 +6,16 @@
 
 use super::annotation::{Became, EntryAnnotation};
 use super::value::Content;
-use super::{Command, CommandError};
+use super::{Command, CommandError, VersionBases};
 use crate::storage::Noted;
 use bytes::Bytes;
-use fulcrum_types::{Change, ChangeKind, Entry, Payload, Version, Versioned, WriteOp};
+use fulcrum_types::{Change, ChangeKind, Entry, OwnershipChange, Payload, Version, Versioned, WriteOp};
 
 /// Returns the changes of an applied entry, in order.
 ///
 /// # Errors
 /// The entry or its annotation is damaged.
-pub fn changes_of(noted: &Noted) -> Result<Vec<Change>, CommandError> {
+pub fn changes_of(noted: &Noted, bases: &VersionBases) -> Result<Vec<Change>, CommandError> {
     let entry = &noted.entry;
     let annotation = noted.annotation.clone().map(EntryAnnotation::decode).transpose()?;
     let annotation = annotation.unwrap_or_default();
@@ -24,7 +24,8 @@ pub fn changes_of(noted: &Noted) -> Result<Vec<Change>, CommandError> {
         changes: Vec::new(),
     };
     if let (Payload::Command(bytes), false) = (&entry.payload, annotation.nothing) {
-        made.writes(Command::decode(bytes.clone())?.into_writes(), &annotation);
+        let version = bases.version_at(entry.position.index);
+        made.writes(Command::decode(bytes.clone())?.into_writes(), version, &annotation);
     }
     for became in annotation.became {
         made.became(became);
@@ -35,14 +36,37 @@ pub fn changes_of(noted: &Noted) -> Result<Vec<Change>, CommandError> {
     Ok(made.changes)
 }
 
+/// Returns the slots that an applied entry released or adopted, if any.
+///
+/// # Errors
+/// The entry's annotation is damaged.
+pub fn ownership_change_of(noted: &Noted) -> Result<Option<OwnershipChange>, CommandError> {
+    let ownership = move_annotation(noted)?.and_then(|annotation| annotation.ownership);
+    Ok(ownership.map(|change| *change))
+}
+
+/// Returns whether an applied entry changed the owned slots without a release or an adoption. A watch cannot follow the
+/// slots across such an entry.
+///
+/// # Errors
+/// The annotation is damaged.
+pub fn resets_slots(noted: &Noted) -> Result<bool, CommandError> {
+    Ok(move_annotation(noted)?.is_some_and(|annotation| annotation.slots_reset))
+}
+
+fn move_annotation(noted: &Noted) -> Result<Option<EntryAnnotation>, CommandError> {
+    let is_move = matches!(&noted.entry.payload, Payload::Command(bytes) if Command::is_move(bytes));
+    let annotation = noted.annotation.clone().filter(|_| is_move);
+    Ok(annotation.map(EntryAnnotation::decode).transpose()?)
+}
+
 struct Made<'a> {
     entry: &'a Entry,
     changes: Vec<Change>,
 }
 
 impl Made<'_> {
-    fn writes(&mut self, ops: Vec<WriteOp>, annotation: &EntryAnnotation) {
-        let version = Version(self.entry.position.index.0);
+    fn writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
         for (number, op) in (0u32..).zip(ops) {
             for (_, version) in annotation.upon_expired.iter().filter(|(op, _)| *op == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });

@@ -56,7 +56,11 @@ fn answer(outcome: ApplyOutcome, ops: usize) -> Result<Vec<WriteOutcome>, Reques
         }),
         ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),
         ApplyOutcome::Rejected(error) => Err(error.into()),
-        ApplyOutcome::Noop | ApplyOutcome::Several(_) | ApplyOutcome::Transaction(_) | ApplyOutcome::Cut(_) => {
+        ApplyOutcome::Noop
+        | ApplyOutcome::Several(_)
+        | ApplyOutcome::Transaction(_)
+        | ApplyOutcome::Cut(_)
+        | ApplyOutcome::Move(_) => {
             unreachable!("a write cannot have this outcome")
         }
     }

@@ -12,15 +12,18 @@
 //!
 //! **Out of scope.** Each replica manages its own pinned snapshots (`kv/cuts.rs`).
 
+use super::moves::Ownership;
+use super::retry::Place;
 use super::transactions::Moment;
 use super::value::ValueRecord;
 use super::{ApplyOutcome, ApplyRejection, StateMachine, damaged};
 use crate::bugs::Bug;
 use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{BufMut, Bytes, BytesMut};
+use fulcrum_common::key::{Partitioning, slot_of};
 use fulcrum_common::record::log::{get_position, put_position};
 use fulcrum_common::record::{Decoder, Malformed, put_varint};
-use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, LogPosition, ReplicatedTime};
+use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
 
 /// Maximum number of keys read for one page. This limits the duration of an event loop iteration.
 const RECORDS_A_PAGE: usize = 8_192;
@@ -99,7 +102,7 @@ impl StateMachine {
                 Some(_) => CutAnswer::Lapsed,
                 None => {
                     let point = CutPoint {
-                        position: LogPosition::new(moment.epoch, moment.index),
+                        position: moment.position(),
                         time: moment.time,
                     };
                     let until_ms = moment.time.0.saturating_add(super::millis(pause));
@@ -140,11 +143,13 @@ impl StateMachine {
 }
 
 /// Returns one page of a pinned snapshot's keys in order, beginning at `start`. A page holds about `max_bytes`, and at
-/// least one key if any is left. The value of a key and its intent are always on the same page.
+/// least one key if any is left. The value of a key and its intent are always on the same page. Keys of slots that
+/// the group does not own are skipped.
 pub(crate) fn page(
     state: &impl Reader,
     group: GroupId,
     generation: Generation,
+    partitioning: Partitioning,
     at: ReplicatedTime,
     start: &[u8],
     max_bytes: usize,
@@ -155,7 +160,11 @@ pub(crate) fn page(
         state.range(Space::State, &from, &to).peekable()
     };
     let (mut values, mut intents) = (range(StateKind::Value), range(StateKind::Intent));
-    let mut page = CutPage::default();
+    let owned = Ownership::load(state, Place { group, generation })?.owned();
+    let mut page = CutPage {
+        slots: owned.map(Box::new),
+        ..CutPage::default()
+    };
     let (mut bytes, mut looked_at) = (0, 0);
     loop {
         let value = next_key(values.peek())?;
@@ -173,7 +182,8 @@ pub(crate) fn page(
             && let Some(found) = values.next().transpose()?
         {
             let record = ValueRecord::decode(found.1).map_err(|e| damaged("value", e))?;
-            if let Some(versioned) = record.visible(at) {
+            let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)));
+            if let Some(versioned) = record.visible(at).filter(|_| is_owned) {
                 bytes += versioned.value.len();
                 page.rows.push((key.clone(), versioned));
             }

@@ -7,14 +7,18 @@
 use super::applied::size_of;
 use super::retry::Place;
 use super::value::{Content, ValueRecord};
-use super::{StateMachine, damaged};
+use super::{Moment, StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fulcrum_common::record::{Decoder, put_varint};
 use fulcrum_types::{DataSize, ReplicatedTime, Version};
 
 /// Sentinel due time for when no record is scheduled.
 pub(super) const NEVER: u64 = u64::MAX;
+
+/// Shortest and longest delay of an expiry whose slot is moving, in milliseconds. Only the group that serves a slot may
+/// remove an expired value, because a watch must see the expiry once.
+const POSTPONE_MS: (u64, u64) = (500, 10_000);
 
 impl StateMachine {
     /// Returns the time at which the next record is due, if there is one.
@@ -25,46 +29,49 @@ impl StateMachine {
 
     /// Schedules a key to be checked at `at_ms`.
     pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version) {
+        self.put_due(store, at_ms, key, version, false);
+    }
+
+    /// Schedules the expiry of a value whose slot is moving. Unlike other entries, this one never removes a tombstone:
+    /// an import can replace the value with a tombstone of the same version.
+    pub(super) fn schedule_moving(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version) {
+        self.put_due(store, at_ms, key, version, true);
+    }
+
+    fn put_due(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version, only_expiry: bool) {
         let mut own = Vec::with_capacity(8 + key.len());
         own.extend_from_slice(&at_ms.to_be_bytes());
         own.extend_from_slice(key);
         let mut record = BytesMut::with_capacity(10);
         put_varint(&mut record, version.0);
+        if only_expiry {
+            record.put_u8(1);
+        }
         let key = state_key(self.group, self.generation, StateKind::Due, &own);
         store.put(Space::State, key, record.freeze());
         self.next_due_ms = self.next_due_ms.min(at_ms);
     }
 
     /// Handles up to `most` records that are due at `now`.
-    pub(super) fn sweep_due(
-        &mut self,
-        store: &mut Store,
-        now: ReplicatedTime,
-        most: usize,
-    ) -> Result<(), StorageError> {
+    pub(super) fn sweep_due(&mut self, store: &mut Store, moment: Moment, most: usize) -> Result<(), StorageError> {
+        let now = moment.time;
         if self.next_due_ms > now.0 {
             return Ok(());
         }
         let Due { entries, next_ms } = due(store, self.place(), StateKind::Due, self.next_due_ms, now, most)?;
         self.next_due_ms = next_ms;
         for entry in entries {
-            let version = Decoder::new(entry.value)
-                .varint()
-                .map_err(|e| damaged("expiry index", e))?;
-            store.delete(Space::State, entry.index_key);
-            self.handle_due(store, entry.at_ms, entry.own, Version(version), now)?;
+            store.delete(Space::State, entry.index_key.clone());
+            self.handle_due(store, moment, entry)?;
         }
         Ok(())
     }
 
-    fn handle_due(
-        &mut self,
-        store: &mut Store,
-        at_ms: u64,
-        key: Bytes,
-        version: Version,
-        now: ReplicatedTime,
-    ) -> Result<(), StorageError> {
+    fn handle_due(&mut self, store: &mut Store, moment: Moment, entry: DueEntry) -> Result<(), StorageError> {
+        let (key, at_ms, now) = (entry.own, entry.at_ms, moment.time);
+        let mut decoder = Decoder::new(entry.value);
+        let version = Version(decoder.varint().map_err(|e| damaged("expiry index", e))?);
+        let only_expiry = !decoder.is_empty();
         let Some(record) = self.read_record(store, &key)?.filter(|r| r.version == version) else {
             return Ok(());
         };
@@ -75,11 +82,20 @@ impl StateMachine {
             //
             // If a log entry writes a key twice, both writes have the same version. `at_ms` may be the obsolete expiry
             // time of the first write, so compare the expiry times as well as the versions.
-            Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms => {}
+            Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms && !only_expiry => {}
+            Content::Value { .. } if record.expired(now).is_none() => {}
+            Content::Value { expires_at_ms, .. } if !self.serves_keys([&key].into_iter()) => {
+                if self.is_moving(&key) {
+                    let delay = (now.0 - expires_at_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
+                    self.schedule_moving(store, now.0.saturating_add(delay), &key, version);
+                }
+            }
             Content::Value { .. } => {
+                self.touch(store, &key, Some(version), moment.version);
                 self.bury(store, &key, replaced, version, now);
                 self.annotation.expired.push((key, version));
             }
+            Content::Tombstone if only_expiry => {}
             Content::Tombstone => {
                 self.cache.forget(&key);
                 store.delete(Space::State, self.value_key(&key));

@@ -8,8 +8,8 @@
 //! same batch, so a crash cannot separate them.
 //!
 //! - A write is applied at most once. The state machine first looks up its idempotency key in the retry table.
-//! - The version of a key is the index of the entry that wrote it. A delete leaves a tombstone with a version, so
-//!   versions never repeat.
+//! - The version of a key is the index of the entry that wrote it, plus the version base. A delete leaves a tombstone
+//!   with a version, so versions never repeat.
 //! - An expired value becomes invisible immediately. Later log entries remove expired values, a bounded number per
 //!   entry.
 //! - Some effects do not show in the command: a failed condition, a retry, an expiry. The state machine stores them as
@@ -17,6 +17,7 @@
 //! - A write to a key that a transaction has locked is *blocked* as a whole and changes nothing.
 //!
 //! The module `transactions` documents transactions. The module `cut` documents the consistent cuts for backups.
+//! The module `moves` documents slot moves.
 //!
 //! **Out of scope.** The replication core decides when a replica may serve a read. Limits on keys and values are
 //! checked before a command is proposed.
@@ -28,20 +29,25 @@ mod changes;
 mod coalesced;
 mod cut;
 mod due;
+mod moves;
 mod read;
 mod retry;
 #[cfg(test)]
 mod tests;
 mod transactions;
 mod value;
+mod versions;
+mod writes;
 
 pub use applied::Applied;
-pub use changes::changes_of;
+pub use changes::{changes_of, ownership_change_of, resets_slots};
 pub(crate) use cut::page;
 pub use fulcrum_common::record::command::{Command, CommandError, encode_writes};
+pub(super) use moves::check_records;
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};
+pub use versions::VersionBases;
 
 use crate::bugs::Bugs;
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
@@ -49,16 +55,17 @@ use annotation::EntryAnnotation;
 use applied::size_of;
 use bytes::Bytes;
 use cache::Cache;
+use fulcrum_common::key::Partitioning;
 use fulcrum_common::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
 use fulcrum_types::{
-    Condition, CutAnswer, DataSize, Entry, GroupId, IdempotencyKey, Index, Mutation, Participant, Payload,
-    RecordedOutcome, ReplicatedTime, RequestError, TransactionAnswer, TransactionId, Version, Versioned, WriteOp,
-    WriteOutcome,
+    Condition, CutAnswer, DataSize, Entry, GroupId, Index, MoveState, Participant, Payload, RequestError,
+    TransactionAnswer, TransactionId, Version, Versioned, WriteOutcome,
 };
-use retry::{Place, RetryTable, Seen};
+use moves::Ownership;
+use retry::{Place, RetryTable};
 use std::time::Duration;
 use transactions::{Moment, Table};
-use value::{Content, ValueRecord};
+use value::ValueRecord;
 
 /// Maximum number of due records swept per applied entry. An entry with many writes raises the limit to two records per
 /// write. The sweep thus keeps up with the writes without delaying them noticeably.
@@ -90,6 +97,8 @@ pub struct Limits {
     /// Maximum number of commit records kept beyond the maximum transaction age, to answer clients that ask for the
     /// outcome.
     pub decided: usize,
+    /// Determines the slot of a key.
+    pub partitioning: Partitioning,
 }
 
 impl Default for Limits {
@@ -104,6 +113,7 @@ impl Default for Limits {
             spread: MAX_GROUP_TIME_SPREAD,
             prepared: 10_000,
             decided: 200_000,
+            partitioning: Partitioning::default(),
         }
     }
 }
@@ -147,6 +157,8 @@ pub enum ApplyOutcome {
     Transaction(TransactionAnswer),
     /// The result of a step of a backup cut.
     Cut(CutAnswer),
+    /// The state of a slot move after one of its steps.
+    Move(Box<MoveState>),
     /// A key is locked. Nothing changed, and nothing was recorded. The primary must propose the command again.
     Blocked {
         /// The transaction that holds the lock.
@@ -205,6 +217,9 @@ pub enum ApplyRejection {
     /// The group is paused for a backup.
     #[error("the group's transactions are paused for a backup")]
     PausedForBackup,
+    /// The group does not serve a slot of the request, or a slot move has changed how the transaction is split.
+    #[error("a slot of the request is moving to another group")]
+    SlotMoving,
     /// Another group is the home group of the transaction.
     #[error(
         "this group cannot decide transaction {id}; nothing was changed; ask its home group, {} of keyspace {}",
@@ -226,6 +241,7 @@ impl From<ApplyRejection> for RequestError {
                 RequestError::Overloaded
             }
             ApplyRejection::PausedForBackup => RequestError::PausedForBackup,
+            ApplyRejection::SlotMoving => RequestError::SlotMoving,
             ApplyRejection::TransactionIdReused(id) => RequestError::TransactionIdReused { id },
             other => RequestError::Invalid {
                 reason: other.to_string(),
@@ -274,6 +290,7 @@ pub struct StateMachine {
     transactions: Table,
     /// The last backup cut.
     pause: Option<cut::Pause>,
+    ownership: Ownership,
     pub(in crate::kv) bugs: Bugs,
 }
 
@@ -287,19 +304,23 @@ impl StateMachine {
         cache_bytes: usize,
     ) -> Result<Self, StorageError> {
         let place = Place { group, generation };
-        Ok(StateMachine {
+        let applied = Applied::read(store, group, generation)?;
+        let mut machine = StateMachine {
             group,
             generation,
             limits,
-            applied: Applied::read(store, group, generation)?,
-            retries: RetryTable::load(store, place)?,
+            applied,
+            retries: RetryTable::load(store, place, applied.position.index)?,
             next_due_ms: due::first_due(store, place, StateKind::Due)?,
             cache: Cache::new(cache_bytes),
             annotation: EntryAnnotation::default(),
             transactions: Table::load(store, place)?,
             pause: cut::Pause::load(store, group, generation)?,
+            ownership: Ownership::load(store, place)?,
             bugs: Bugs::default(),
-        })
+        };
+        machine.log_markers(machine.ownership.is_source(), applied.position.index);
+        Ok(machine)
     }
 
     /// Maximum age of a transaction, from its begin to its decision, in milliseconds of replicated time.
@@ -340,6 +361,7 @@ impl StateMachine {
             epoch: entry.position.epoch,
             index,
             time: entry.time,
+            version: self.version_bases().version_at(index),
         };
         let outcome = match &entry.payload {
             Payload::Noop => ApplyOutcome::Noop,
@@ -349,7 +371,7 @@ impl StateMachine {
             }
         };
         let sweep = SWEEP_PER_ENTRY.max(2 * outcome.writes());
-        self.sweep_due(store, entry.time, sweep)?;
+        self.sweep_due(store, moment, sweep)?;
         self.sweep_transactions(store, moment, SWEEP_PER_ENTRY)?;
         self.retries.sweep(store, self.place(), &self.limits, entry.time, sweep);
         if !self.annotation.is_empty() {
@@ -387,90 +409,8 @@ impl StateMachine {
             Command::Resolve(resolutions) => self.resolve(store, moment, resolutions),
             Command::Forget(ids) => self.forget(store, ids),
             Command::Cut(step) => Ok(self.cut(store, moment, *step)),
+            Command::Move(operation) => self.move_step(store, moment, operation),
         }
-    }
-
-    /// Applies writes that share one idempotency key and one lock check. A log entry can hold the writes of several
-    /// requests. `first` is the number of writes that precede `ops` in the entry.
-    fn write(
-        &mut self,
-        store: &mut Store,
-        moment: Moment,
-        idempotency: Option<&IdempotencyKey>,
-        first: u32,
-        ops: &[WriteOp],
-    ) -> Result<ApplyOutcome, StorageError> {
-        let Moment { index, time, .. } = moment;
-        if let Some(key) = idempotency {
-            match self.retries.check(store, self.place(), &self.limits, key, time)? {
-                Seen::New => {}
-                Seen::Before(outcomes) => return Ok(ApplyOutcome::Repeated(outcomes)),
-                Seen::Rejected(error) => return Ok(ApplyOutcome::Rejected(error)),
-            }
-        }
-        if let Some(by) = self.writes_blocked_by(ops) {
-            return Ok(ApplyOutcome::Blocked { by });
-        }
-        let mut outcomes = Vec::with_capacity(ops.len());
-        for (number, op) in (first..).zip(ops) {
-            outcomes.push(self.write_one(store, Version(index.0), time, number, op)?);
-        }
-        if let Some(key) = idempotency {
-            self.retries.record(store, self.place(), key, &outcomes);
-        }
-        Ok(ApplyOutcome::Written(outcomes))
-    }
-
-    fn write_one(
-        &mut self,
-        store: &mut Store,
-        version: Version,
-        now: ReplicatedTime,
-        number: u32,
-        op: &WriteOp,
-    ) -> Result<WriteOutcome, StorageError> {
-        let found = self.read_record(store, &op.key)?;
-        let replaced = size_of(&op.key, found.as_ref());
-        let expired = found.as_ref().and_then(|record| record.expired(now));
-        let changed = found.as_ref().map(|record| record.version);
-        let current = found.and_then(|record| record.visible(now));
-        if !holds(&op.condition, current.as_ref(), changed) {
-            self.annotation.unchanged.push(number);
-            return Ok(WriteOutcome::ConditionFailed {
-                current: current.map(|v| v.version),
-            });
-        }
-        if let Some(version) = expired {
-            // The expired value was not removed yet, and this write replaces it. Record the expiry for watches.
-            self.annotation.upon_expired.push((number, version));
-        }
-        if current.is_none() && op.mutation == Mutation::Delete {
-            self.annotation.unchanged.push(number);
-        }
-        match op.mutation.value() {
-            Some(value) => {
-                let expires_at_ms = op.mutation.expires_at_ms(now.0);
-                let content = Content::Value {
-                    value: value.clone(),
-                    expires_at_ms,
-                };
-                self.write_record(store, &op.key, replaced, &ValueRecord { version, content });
-                if expires_at_ms != 0 {
-                    self.schedule(store, expires_at_ms, &op.key, version);
-                }
-            }
-            None => self.bury(store, &op.key, replaced, version, now),
-        }
-        Ok(WriteOutcome::Applied {
-            version,
-            existed: current.is_some(),
-        })
-    }
-
-    /// Returns the recorded outcome of a request, as of the applied position.
-    pub fn outcome(&self, store: &Store, key: &IdempotencyKey) -> Result<RecordedOutcome, StorageError> {
-        self.retries
-            .look_up(store, self.place(), &self.limits, key, self.applied.time)
     }
 
     fn place(&self) -> Place {

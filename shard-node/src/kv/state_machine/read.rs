@@ -4,8 +4,12 @@ use super::value::ValueRecord;
 use super::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::Bytes;
-use fulcrum_types::{ReplicatedTime, Versioned};
+use fulcrum_types::{ReplicatedTime, SlotSet, Versioned};
 use xxhash_rust::xxh3::Xxh3;
+
+/// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
+/// hold a large partition that it does not serve. Reading all of it would block the event loop.
+const SEEK_AFTER: usize = 32;
 
 /// The result of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +43,7 @@ impl StateMachine {
     /// Returns the rows from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
     ///
     /// It returns at most `limit` rows and approximately `max_bytes`. Unless `limit` is 0, it returns at least one row
-    /// if there is any.
+    /// if there is any. If `slots` is set, it skips the keys of other slots.
     pub fn scan(
         &self,
         store: &Store,
@@ -47,6 +51,7 @@ impl StateMachine {
         end: &[u8],
         limit: usize,
         max_bytes: usize,
+        slots: Option<&SlotSet>,
     ) -> Result<Rows, StorageError> {
         let (first, after) = state_range(self.group, self.generation, StateKind::Value);
         let from = state_key(self.group, self.generation, StateKind::Value, start);
@@ -57,8 +62,20 @@ impl StateMachine {
         };
         let mut rows = Vec::new();
         let mut bytes = 0;
-        for record in store.range(Space::State, &from, &to) {
+        let (mut records, mut skipped) = (store.range(Space::State, &from, &to), 0);
+        while let Some(record) = records.next() {
             let (key, value) = record?;
+            if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key[first.len()..]))) {
+                skipped += 1;
+                if let Some(next) = (skipped >= SEEK_AFTER)
+                    .then(|| self.after_partition(&key[first.len()..]))
+                    .flatten()
+                {
+                    (records, skipped) = (store.range(Space::State, &next.min(to.clone()), &to), 0);
+                }
+                continue;
+            }
+            skipped = 0;
             let Some(found) = ValueRecord::decode(value)
                 .map_err(|e| damaged("value", e))?
                 .visible(self.time())
@@ -73,6 +90,15 @@ impl StateMachine {
             rows.push((key, found));
         }
         Ok(Rows { rows, complete: true })
+    }
+
+    /// Returns the first state key after all keys that begin like `key`, up to the end of its partition key. All these
+    /// keys are in one slot. Returns `None` if the whole key is the partition key.
+    fn after_partition(&self, key: &[u8]) -> Option<Bytes> {
+        let partition = self.limits.partitioning.partition_key(key);
+        let end = partition.as_ptr_range().end.addr() - key.as_ptr().addr();
+        let after = key.get(end)?.checked_add(1)?;
+        Some(self.value_key(&[&key[..end], &[after]].concat()))
     }
 
     /// Returns a hash of the whole state, including retry table and tombstones. Replicas that applied the same entries

@@ -2,13 +2,17 @@
 
 mod changes;
 mod coalesced;
+mod moves;
 mod transactions;
 
 use super::*;
 use crate::storage::testing::Random;
 use crate::storage::{GroupStore, MemoryDisk, Store};
 use bytes::Bytes;
-use fulcrum_types::{ClientId, Epoch, LogPosition, Sequence, WriteRequest};
+use fulcrum_types::{
+    ClientId, Epoch, IdempotencyKey, LogPosition, Mutation, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOp,
+    WriteRequest,
+};
 use std::sync::Arc;
 
 const GROUP: GroupId = GroupId(4);
@@ -297,7 +301,7 @@ fn an_expired_outcome_is_removed_and_its_request_is_rejected() {
     );
     let key = request(1, 5, 1).unwrap();
     assert_eq!(
-        bench.machine.outcome(&bench.store, &key).unwrap(),
+        bench.machine.outcome(&bench.store, &key, Slot(0)).unwrap(),
         RecordedOutcome::Expired
     );
 }
@@ -382,7 +386,12 @@ fn scans_return_rows_in_order_and_within_their_limits() {
         bench.write(1, None, put(key, "0123456789"));
     }
     bench.write(1, None, delete("b"));
-    let scan = |limit, bytes| bench.machine.scan(&bench.store, b"a", b"d", limit, bytes).unwrap();
+    let scan = |limit, bytes| {
+        bench
+            .machine
+            .scan(&bench.store, b"a", b"d", limit, bytes, None)
+            .unwrap()
+    };
     let keys = |rows: &Rows| rows.rows.iter().map(|(k, _)| k.clone()).collect::<Vec<_>>();
     assert_eq!(
         (keys(&scan(10, 1000)), scan(10, 1000).complete),
@@ -394,7 +403,7 @@ fn scans_return_rows_in_order_and_within_their_limits() {
     );
     assert_eq!((keys(&scan(10, 5)), scan(10, 5).complete), (vec!["a".into()], false));
     assert_eq!(
-        keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000).unwrap()),
+        keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap()),
         ["a", "c", "d"]
     );
 }

@@ -246,6 +246,7 @@ pub(super) fn write(ops: Vec<WriteOp>) -> Operation {
 pub(super) fn get(key: &'static str, level: Level, acceptable: Vec<Level>) -> Operation {
     let query = Query::get(vec![Bytes::from_static(key.as_bytes())]);
     Operation::Read(ReadRequest {
+        slots: None,
         level,
         acceptable,
         seen: None,

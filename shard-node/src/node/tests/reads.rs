@@ -176,7 +176,14 @@ fn an_async_outcome_is_reported_only_under_a_lease() {
         issued_at_ms: at(0).wall_ms,
         low_water: Sequence(1),
     };
-    bench.ask(100, 1, Operation::Outcome(key));
+    bench.ask(
+        100,
+        1,
+        Operation::Outcome {
+            key,
+            slot: Default::default(),
+        },
+    );
     bench.iterate(100);
     let replies = bench.replies();
     let receipt = &replies[0].1.as_ref().unwrap().receipt;
@@ -186,7 +193,14 @@ fn an_async_outcome_is_reported_only_under_a_lease() {
         "an outcome in an async keyspace counts as an eventual read"
     );
     bench.out.clear();
-    bench.ask(100, 2, Operation::Outcome(key));
+    bench.ask(
+        100,
+        2,
+        Operation::Outcome {
+            key,
+            slot: Default::default(),
+        },
+    );
     bench.iterate(300);
     assert_eq!(
         bench.replies(),

@@ -108,6 +108,7 @@ impl Transfer {
             id: self.id,
             fingerprint: Some(self.fingerprint()),
             cause,
+            home_slot: None,
         };
         self.waits = BTreeMap::from([(bank.begin(home, TransactionOperation::Decide(decide)), home)]);
         self.step = Step::Deciding;

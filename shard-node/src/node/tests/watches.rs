@@ -2,7 +2,8 @@
 
 use super::fake::*;
 use crate::event::{Event, RequestId};
-use fulcrum_replication::{Answered as Permitted, Effect, Input, ReadId, ReadPermit};
+use fulcrum_common::record::command::encode_move;
+use fulcrum_replication::{Answered as Permitted, Effect, Input, LogChange, ReadId, ReadPermit};
 use fulcrum_types::*;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -20,7 +21,11 @@ fn more(bench: &mut Bench, first: u64, writes: u64) {
         .map(|n| if n % 2 == 0 { put("a", "even") } else { put("b", "odd") })
         .collect();
     let through = Index(first + writes - 1);
-    let made = Mutex::new(vec![append(first, 1, first, &ops), Effect::Commit { through }]);
+    commit(bench, append(first, 1, first, &ops), through);
+}
+
+fn commit(bench: &mut Bench, append: Effect, through: Index) {
+    let made = Mutex::new(vec![append, Effect::Commit { through }]);
     bench.script(move |_, input| match input {
         Input::Tick { .. } => std::mem::take(&mut *made.lock().unwrap()),
         Input::Read { id, .. } => vec![permitted(id)],
@@ -170,14 +175,20 @@ fn cancelled_and_expired_polls_are_removed() {
 }
 
 #[test]
-fn a_key_of_another_group_is_rejected() {
+fn a_watch_cannot_start_at_a_key_of_another_group() {
     let mut bench = Bench::new(fulcrum_common::keyspace::KeyspaceOptions {
         groups: 8,
         ..options(Mode::Sync, Fsync::Always)
     });
     let mut refused = 0;
     for key in ["a", "b", "c", "d", "e"] {
-        bench.ask(1, 1, step(behind(0), Selection::Key(key.into()), 100, 0));
+        let query = Query::Changes(ChangesQuery {
+            after: None,
+            selection: Selection::Key(key.into()),
+            max_bytes: 100,
+            wait: Duration::ZERO,
+        });
+        bench.ask(1, 1, Operation::Read(ReadRequest::new(Level::Eventual, query)));
         bench.iterate(1);
         refused += bench
             .replies()
@@ -186,4 +197,41 @@ fn a_key_of_another_group_is_rejected() {
             .count();
     }
     assert!(refused >= 3, "only {refused} keys were rejected");
+}
+
+/// Applies a step of a slot move as the entry at `index`.
+fn move_step(bench: &mut Bench, index: u64, step: MoveStep) {
+    let (id, request) = (MoveId(1), MoveRequest::Step(step));
+    let change = LogChange::Append(vec![Entry {
+        position: position(1, index),
+        time: ReplicatedTime(1000 + index),
+        payload: Payload::Command(encode_move(&MoveOperation { id, request })),
+    }]);
+    let id = WriteId(index);
+    commit(bench, Effect::Write { id, change }, Index(index));
+    iterations(bench, 1);
+}
+
+#[test]
+fn a_poll_wakes_at_a_release_and_fails_where_slots_change_without_one() {
+    let mut bench = applied(2);
+    let (owned, slots): (_, SlotSet) = (SlotSet::ALL, [Slot(7)].into_iter().collect());
+    let poll = |after| step(after, Selection::Prefix("unwritten".into()), 100, 500);
+    bench.ask(1, 1, poll(behind(2)));
+    move_step(&mut bench, 3, MoveStep::Begin { owned, moving: slots });
+    assert!(bench.replies().is_empty());
+
+    let (to, adoption) = (GroupId(9), Adoption::default());
+    move_step(&mut bench, 4, MoveStep::Release { slots, to, adoption });
+    let Answer::Changes { reached, ownership, .. } = bench.replies().remove(0).1.unwrap().answer else {
+        panic!("expected changes")
+    };
+    assert_eq!(reached, Cursor::within(position(1, 4)));
+    assert!(matches!(ownership.as_deref(), Some(OwnershipChange::Released { .. })));
+
+    bench.ask(1, 2, poll(reached));
+    iterations(&mut bench, 1);
+    assert!(bench.replies().is_empty(), "the release was reported twice");
+    move_step(&mut bench, 5, MoveStep::End { owned });
+    assert_eq!(bench.replies().remove(0).1.unwrap_err().code(), "COMPACTED");
 }

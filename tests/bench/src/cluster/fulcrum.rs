@@ -66,7 +66,7 @@ impl Fulcrum {
         let address = format!("127.0.0.1:{}", sandbox.port()?);
         let router = sandbox.start("router", &router, &format!("--etcd {store} --listen {address}"))?;
         let config = Config::new(address).deadline(DEADLINE);
-        let control = until_ready("Fulcrum", async || connect_to_complete_cluster(&config).await).await?;
+        let control = until_ready("Fulcrum", async || connect_to_complete_cluster(&config, NODES).await).await?;
 
         for (name, groups) in KEYSPACES {
             let keyspace = scenario::keyspace(&control, name, plan.mode, NODES, groups).await?;
@@ -191,20 +191,21 @@ impl Fulcrum {
     }
 }
 
-fn service(path: &Path) -> Result<Program> {
+/// Finds the program of a service.
+pub(super) fn service(path: &Path) -> Result<Program> {
     let advice = "run `cargo xtask bench`, which builds it, or name its directory with --programs";
     Program::find(path).with_context(|| format!("cannot find {}; {advice}", path.display()))
 }
 
 /// Connects to the router. Fails if the router does not reach all nodes yet.
-async fn connect_to_complete_cluster(config: &Config) -> Result<Client> {
+pub(super) async fn connect_to_complete_cluster(config: &Config, count: u32) -> Result<Client> {
     let client = Client::connect(config.clone()).await?;
     let nodes = client.admin().status(None).await?.nodes;
     let ready = nodes
         .iter()
         .filter(|node| node.leased && node.unreachable.is_none())
         .count();
-    ensure!(ready == NODES as usize, "{ready} of {NODES} shard-nodes are ready");
+    ensure!(ready == count as usize, "{ready} of {count} shard-nodes are ready");
     Ok(client)
 }
 

@@ -6,6 +6,8 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`sandbox`] runs the processes, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod scale;
+
 mod driver;
 mod report;
 mod sandbox;
@@ -57,10 +59,21 @@ pub(crate) struct ClusterOptions {
     etcd: PathBuf,
 }
 
+impl ClusterOptions {
+    /// The directory with the programs of the services.
+    fn programs(&self) -> Result<PathBuf> {
+        match &self.programs {
+            Some(directory) => Ok(directory.clone()),
+            None => Ok(std::env::current_exe()?.with_file_name("")),
+        }
+    }
+}
+
 /// Runs the scenario and prints its report. Stops all servers and removes their data before it returns.
 pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()> {
     let runtime = crate::runtime()?;
-    let report = LocalSet::new().block_on(&runtime, until_signal(plan, options))?;
+    let scenario = until_signal(async |sandbox: &Sandbox| measure_all(sandbox, plan, options).await);
+    let report = LocalSet::new().block_on(&runtime, scenario)?;
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -69,8 +82,8 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()
     Ok(())
 }
 
-/// Turns a signal into an error, so that the servers and the sandbox are dropped.
-async fn until_signal(plan: Plan, options: &ClusterOptions) -> Result<Report> {
+/// Runs a scenario in a new sandbox. Turns a signal into an error, so that the servers and the sandbox are dropped.
+async fn until_signal<T>(scenario: impl AsyncFnOnce(&Sandbox) -> Result<T>) -> Result<T> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -80,7 +93,7 @@ async fn until_signal(plan: Plan, options: &ClusterOptions) -> Result<Report> {
         _ = interrupt.recv() => "SIGINT",
         _ = terminate.recv() => "SIGTERM",
         _ = hangup.recv() => "SIGHUP",
-        report = Box::pin(measure_all(&sandbox, plan, options)) => return report,
+        report = Box::pin(scenario(&sandbox)) => return report,
     };
     Err(anyhow!("interrupted by {name}"))
 }
@@ -159,10 +172,7 @@ impl Systems {
             options.peers.iter().any(|peer| peer == name) && needed.any(|(peer, _)| *peer == system)
         };
         let etcd = Program::find(&options.etcd).context(etcd::MISSING)?;
-        let programs = match &options.programs {
-            Some(directory) => directory.clone(),
-            None => std::env::current_exe()?.with_file_name(""),
-        };
+        let programs = options.programs()?;
         eprintln!("starting Fulcrum in {} ...", sandbox.path().display());
         let mut systems = Self {
             fulcrum: Fulcrum::start(sandbox, &programs, &etcd, plan).await?,

@@ -24,6 +24,7 @@ fn status(mode: Mode) -> ClusterStatus {
         staleness: None,
         reachable: true,
         data: DataSize::default(),
+        traffic: fulcrum_client::Traffic::default(),
     };
     let group = GroupStatus {
         id: GROUP,
@@ -38,6 +39,7 @@ fn status(mode: Mode) -> ClusterStatus {
         ready: true,
         needs_forced_start: false,
         missing_voters: Vec::new(),
+        retired: false,
     };
     ClusterStatus {
         cluster_id: "c".to_owned(),
@@ -142,6 +144,7 @@ fn certificate(value: &str, extent_known: bool) -> Certificate {
         old_epoch: Epoch(1),
         new_epoch: Epoch(2),
         promotion: Some(position),
+        version_base: 0,
         extent_known,
         acknowledged_lost: 1,
         never_acknowledged: 0,

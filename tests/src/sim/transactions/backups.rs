@@ -10,8 +10,9 @@
 //! abandoned. The steps of both cuts reach the groups in any order.
 
 use super::TransactionSimEvent;
-use super::group_calls::Owner;
+use super::group_calls::{BACKUP_CLIENT, Owner};
 use super::workload::{Item, Workload, balance, decode};
+use crate::sim::network::Endpoint;
 use crate::sim::plan::Plan;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MS, Time};
@@ -19,12 +20,14 @@ use crate::sim::world::World;
 use bytes::Bytes;
 use fulcrum_checker::bank::BankLog;
 use fulcrum_checker::{Element, Step as Did, Transaction, TransactionKey, TransactionLog, TransactionOutcome};
+use fulcrum_common::ClusterMap;
 use fulcrum_two_phase::cut::{Asks, Cutting, Unsettled, Verdicts};
 use fulcrum_types::{
     Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, Observed, Operation,
-    Participant, RequestError, Versioned,
+    Participant, RequestError, SlotSet, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long to wait for a group to answer a [`CutOperation`], such as a pause or a read of the pinned snapshot.
@@ -56,6 +59,8 @@ pub struct Backups {
     /// The id of the last rival (competing) cut, if its `End` step has not been sent yet.
     rival: Option<CutId>,
     in_flight: Option<InProgressBackup>,
+    /// The map from before the current cut.
+    map: Arc<ClusterMap>,
     /// The cuts that were read completely.
     pub read: Vec<ReadCut>,
 }
@@ -82,6 +87,24 @@ struct CutReadState {
     look_ups: Asks,
     verdicts: Verdicts,
     found: BTreeMap<TransactionKey, Versioned>,
+    /// The slots that each group's snapshot holds.
+    slots: BTreeMap<Participant, SlotSet>,
+}
+
+impl CutReadState {
+    /// Returns whether exactly one snapshot holds each slot.
+    fn holds_each_slot_once(&self, map: &ClusterMap) -> bool {
+        map.keyspaces().keys().all(|keyspace| {
+            let sets = || {
+                self.slots
+                    .iter()
+                    .filter(|(at, _)| at.keyspace == *keyspace)
+                    .map(|(_, slots)| *slots)
+            };
+            let all = sets().fold(SlotSet::EMPTY, |all, slots| all | slots);
+            all == SlotSet::ALL && sets().map(|slots| slots.len()).sum::<usize>() == all.len()
+        })
+    }
 }
 
 /// A cut that was read completely.
@@ -90,7 +113,7 @@ pub struct ReadCut {
     pub began: Time,
     /// When the cut was complete.
     pub made: Time,
-    /// The groups in the cut.
+    /// The groups in the cut. In runs with moves, a cut has all keys, and these are the groups at the start of the run.
     pub groups: BTreeSet<Participant>,
     /// All values in the cut.
     pub found: BTreeMap<TransactionKey, Versioned>,
@@ -103,7 +126,8 @@ impl Backups {
             attempt: 0,
             last_cut: 0,
             has_rivals: plan.seed.is_multiple_of(RIVALS),
-            is_partial: plan.seed % PARTIAL == 2,
+            is_partial: plan.seed % PARTIAL == 2 && plan.moves.is_none(),
+            map: plan.map.clone(),
             rival: None,
             in_flight: None,
             read: Vec::new(),
@@ -127,10 +151,10 @@ impl World {
         if !self.load || self.transactions.backups.is_busy() {
             return;
         }
-        let mut groups: Vec<Participant> = (self.plan.groups.iter())
-            .map(|plan| Participant::new(plan.keyspace, plan.group))
-            .collect();
+        let map = self.map_at(Endpoint::Client(BACKUP_CLIENT));
+        let mut groups: Vec<Participant> = map.transactional_groups().collect();
         let backups = &mut self.transactions.backups;
+        backups.map = map;
         if backups.is_partial {
             let kept = backups.rng.below(groups.len() as u64);
             let mut at = 0..;
@@ -238,6 +262,7 @@ impl World {
                     look_ups: Asks::new(),
                     verdicts: Verdicts::default(),
                     found: BTreeMap::new(),
+                    slots: BTreeMap::new(),
                     cut,
                 });
                 self.read_on(began, reading);
@@ -254,11 +279,17 @@ impl World {
         let at = reading.asked.0;
         match (answer, &reading.asked.1) {
             (Ok(CutAnswer::Page(page)), _) => {
+                let map = &self.transactions.backups.map;
+                let of_map = || map.keyspaces()[&at.keyspace].slots.set_of(at.group);
+                (reading.slots.entry(at)).or_insert_with(|| page.slots.as_deref().copied().unwrap_or_else(of_map));
+                let is_outdated = map.version() < self.plan.map.version();
                 match reading.verdicts.missing(&reading.cut, &page, 2) {
                     Ok(asks) => reading.look_ups = asks,
-                    // The cut omits the transaction's home group, which had no primary. No other group can tell whether
-                    // the cut contains the transaction.
-                    Err(Unsettled::Outside { .. }) if reading.cut.points.len() < self.plan.groups.len() => {
+                    // The cut omits the transaction's home group, which had no primary or is new. No other group can
+                    // tell whether the cut contains the transaction.
+                    Err(Unsettled::Outside { .. })
+                        if is_outdated || reading.cut.points.len() < self.plan.groups.len() =>
+                    {
                         self.record.reached("cut without a home group that it needs");
                         return self.release_cut(reading.cut);
                     }
@@ -325,15 +356,21 @@ impl World {
             };
             return self.ask_of_cut(began, reading, (at, read));
         }
+        if self.plan.moves.is_some() && !reading.holds_each_slot_once(&self.transactions.backups.map) {
+            self.record.reached("cut between two owners of a slot");
+            return self.release_cut(reading.cut);
+        }
         self.record.event(self.now, &[75, reading.found.len() as u64], || {
             format!("{} is read: {:?}", reading.cut.id, reading.found)
         });
         self.record.reached("cut read");
         let CutReadState { cut, made, found, .. } = *reading;
-        if cut.points.len() < self.plan.groups.len() {
+        let first = self.plan.first_groups().iter();
+        let mut groups: BTreeSet<_> = first.map(|plan| Participant::new(plan.keyspace, plan.group)).collect();
+        if self.plan.moves.is_none() && cut.points.len() < groups.len() {
             self.record.reached("cut of some groups read");
+            groups.retain(|at| cut.points.contains_key(at));
         }
-        let groups = cut.points.keys().copied().collect();
         self.transactions.backups.read.push(ReadCut {
             began,
             made,

@@ -7,6 +7,8 @@
 //!
 //! A client is a state machine. The simulated world delivers its calls, responses and timeouts.
 
+mod writes;
+
 use super::jobs::{ClientAction, Job, observed, plain_read, require, unchanged};
 use super::plan::TransactionPlan;
 use super::twins::ReusedId;
@@ -17,6 +19,7 @@ use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use bytes::Bytes;
 use fulcrum_checker::bank::{BankLog, TransferTicket};
 use fulcrum_checker::{Element, Step, TransactionLog, TransactionOutcome, TransactionTicket};
+use fulcrum_common::ClusterMap;
 use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
@@ -24,6 +27,7 @@ use fulcrum_types::{
     Priority, Receipt, RequestError, Sequence, SessionToken, TransactionId, TransactionState, WriteOp, WriteOutcome,
     WriteRequest,
 };
+use std::sync::Arc;
 
 pub(super) enum Ticket {
     Lists(TransactionTicket),
@@ -72,6 +76,8 @@ pub struct Client {
     pub(super) number: usize,
     /// How far the issue time of new transaction ids is ahead of true time, in milliseconds.
     pub(super) ids_ahead_ms: u64,
+    /// The map that assigns keys to groups. `None` in runs without moves, where the assignment never changes.
+    pub(super) map: Option<Arc<ClusterMap>>,
     banker: bool,
     pub(super) chosen: TransactionPlan,
     pub(super) rng: Rng,
@@ -99,6 +105,7 @@ impl Client {
             last: None,
             number,
             ids_ahead_ms: 0,
+            map: None,
             banker: number > 0 && rng.percent(chosen.bankers),
             chosen: chosen.clone(),
             rng,
@@ -249,8 +256,19 @@ impl Client {
         self.again(now)
     }
 
+    /// Looks up the groups of the current transaction's keys in `map`, and keeps the map for the next calls.
+    pub(super) fn route(&mut self, map: Option<Arc<ClusterMap>>) {
+        self.map = map;
+        if let (Some(map), Some(open)) = (&self.map, &mut self.open) {
+            for item in &mut open.items {
+                item.at.group = map.keyspaces()[&item.at.keyspace].group_of(&item.key.key);
+            }
+        }
+    }
+
     /// Returns the call for the current phase, as a first attempt or a retry.
     pub fn again(&mut self, now: Time) -> ClientAction {
+        self.route(self.map.clone());
         self.attempts += 1;
         self.awaited = Some(self.attempts);
         let timeout = self.rng.range(self.chosen.timeout / 4, self.chosen.timeout);
@@ -258,7 +276,9 @@ impl Client {
             return ClientAction::Done;
         };
         match open.phase {
-            Phase::Reading if open.job.is_plain() => plain_read(&open.items[0], &open.job, timeout),
+            Phase::Reading if open.job.is_plain() => {
+                plain_read(&open.items[0], &open.job, self.map.as_deref(), timeout)
+            }
             Phase::Reading if open.job == Job::Open => self.open_accounts(now),
             Phase::Reading => {
                 let (parts, places) = reads_of(&open.items, &self.session);
@@ -335,9 +355,11 @@ impl Client {
         } else {
             (home.map(|item| item.at).into_iter().collect(), Some(AbortCause::Client))
         };
+        let slot = |(map, home): (&Arc<ClusterMap>, &Item)| map.keyspaces()[&home.at.keyspace].slot_of(&home.key.key);
         let want = CoordinatorRequest::LookUp {
             id: open.id,
             places,
+            home_slot: settle.and(self.map.as_ref()).zip(home).map(slot),
             settle,
         };
         let copies = 1;
@@ -395,9 +417,17 @@ impl Client {
                 }
                 self.has_read(now, &seen)
             }
-            Ok(Reply::Committed { receipts, parts, .. }) => {
+            Ok(Reply::Committed {
+                receipts,
+                parts,
+                as_planned,
+                ..
+            }) => {
                 self.observe(&receipts);
-                self.note_written(&parts);
+                // The parts of a decision from before a move can name groups that no longer own the keys.
+                if as_planned || self.map.is_none() {
+                    self.note_written(&parts);
+                }
                 self.end(now, TransactionOutcome::Committed)
             }
             Ok(Reply::ConditionFailed {
@@ -497,109 +527,6 @@ impl Client {
             let position = receipt.position();
             self.session.observe(receipt.group, position);
         }
-    }
-
-    /// Handles the values that were read, and chooses the writes.
-    fn has_read(&mut self, now: Time, seen: &[Observed]) -> ClientAction {
-        let Some(open) = &self.open else {
-            return ClientAction::Done;
-        };
-        match open.job.clone() {
-            Job::Lists {
-                touched,
-                tested,
-                consistent,
-            } => {
-                let appends: Vec<bool> = touched.iter().map(|(_, append)| *append).collect();
-                self.has_read_lists(now, seen, &appends, tested, consistent)
-            }
-            Job::Plain { append, .. } => self.has_read_lists(now, seen, &[append], true, true),
-            Job::Transfer { amount, .. } => self.has_read_balances(now, seen, amount),
-            Job::Statement => {
-                let balances = seen.iter().map(balance).collect();
-                self.bank.statement(open.began, now, balances);
-                self.end(now, TransactionOutcome::Committed)
-            }
-            Job::Rewrite(_) => match &seen[0].value {
-                None => self.end(now, TransactionOutcome::Failed),
-                Some(value) => self.write_plainly(now, &seen[0], value.value.clone()),
-            },
-            Job::Open => ClientAction::Done,
-        }
-    }
-
-    fn has_read_lists(
-        &mut self,
-        now: Time,
-        seen: &[Observed],
-        appends: &[bool],
-        tested: bool,
-        consistent: bool,
-    ) -> ClientAction {
-        let mut lists = Vec::new();
-        for observed in seen {
-            match decode(observed) {
-                Ok(list) => lists.push(list),
-                Err(reason) => return ClientAction::Broken(reason),
-            }
-        }
-        let Some(ActiveTransaction {
-            ticket: Ticket::Lists(ticket),
-            items,
-            job,
-            ..
-        }) = &self.open
-        else {
-            return ClientAction::Done;
-        };
-        for ((item, list), observed) in items.iter().zip(&lists).zip(seen) {
-            let (key, seen) = (item.key.clone(), list.clone());
-            self.log.saw_version(&key, observed.version, seen.len());
-            self.log.step(ticket, Step::Read { key, seen });
-        }
-        let mut values: Vec<Option<Bytes>> = Vec::new();
-        for ((item, list), append) in items.iter().zip(&mut lists).zip(appends) {
-            if !append {
-                values.push(None);
-                continue;
-            }
-            self.elements += 1;
-            let element = Element(self.number as u64 * 100_000 + self.elements);
-            let key = item.key.clone();
-            self.log.step(ticket, Step::Append { key, element });
-            list.push(element);
-            values.push(Some(encode(list)));
-        }
-        let reads_only = values.iter().all(Option::is_none);
-        if reads_only && consistent {
-            return self.end(now, TransactionOutcome::Committed);
-        }
-        match values.as_slice() {
-            [Some(value)] if job.is_plain() => self.write_plainly(now, &seen[0], value.clone()),
-            _ => self.commit(now, seen, values, tested),
-        }
-    }
-
-    fn has_read_balances(&mut self, now: Time, seen: &[Observed], amount: i64) -> ClientAction {
-        let (Some(from), Some(to)) = (balance(&seen[0]), balance(&seen[1])) else {
-            return ClientAction::Broken("an opened account has no balance".into());
-        };
-        if from < amount {
-            return self.end(now, TransactionOutcome::Failed);
-        }
-        let value = |balance: i64| Some(Bytes::from(balance.to_string()));
-        self.commit(now, seen, vec![value(from - amount), value(to + amount)], false)
-    }
-
-    /// Writes all opening balances, on the condition that no account exists yet. A late retry therefore has no effect.
-    fn open_accounts(&mut self, now: Time) -> ClientAction {
-        let Some(open) = &self.open else {
-            return ClientAction::Done;
-        };
-        let absent = vec![Observed::default(); open.items.len()];
-        let value = Bytes::from(super::workload::OPENING.to_string());
-        let values = vec![Some(value); open.items.len()];
-        self.commit(now, &absent, values, true)
     }
 
     /// Commits on the condition that no key has changed since it was read. By default, the commit has a read check for

@@ -7,15 +7,21 @@ use super::plan::TransactionPlan;
 use super::rows::{CommitProgress, name_of};
 use super::traffic::FIRST_ASIDE;
 use super::workload::{Call, CoordinatorRequest};
+use crate::sim::moves::NEW_HOME;
 use crate::sim::network::Endpoint;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MS, NodeClock, Time};
 use crate::sim::world::{SimulationEvent, World, rate};
-use fulcrum_coordinator::plan;
-use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Reply, RequestId, Status, TwoPhase};
+use fulcrum_common::ClusterMap;
+use fulcrum_coordinator::{CommitRequest, plan};
+use fulcrum_two_phase::{Coordinate, Effect, Input, Options, Plan, Reply, RequestId, Status, TwoPhase};
 use fulcrum_types::{Mono, Operation, RequestError, TransactionId};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+
+/// Pause before a coordinator plans a commit again, after a group has answered `WrongGroup`.
+const REPLAN_AFTER: Time = 20 * MS;
 
 /// A coordinator's response to a client.
 #[derive(Clone, Debug)]
@@ -26,6 +32,16 @@ pub struct CoordinatorResponse {
     pub attempt: u64,
     /// The response.
     pub result: Result<Reply, RequestError>,
+    /// The map by which the coordinator planned a commit, in runs with moves.
+    pub planned_by: Option<Arc<ClusterMap>>,
+}
+
+/// A client's call that a coordinator has not answered yet.
+struct OpenCall {
+    call: Call,
+    /// When the call times out.
+    until: Time,
+    planned_by: Option<Arc<ClusterMap>>,
 }
 
 /// A coordinator.
@@ -37,7 +53,7 @@ pub struct Coordinator {
     crash_ppm: u32,
     away_max: Time,
     rng: Rng,
-    requests: BTreeMap<RequestId, (usize, u64)>,
+    requests: BTreeMap<RequestId, OpenCall>,
     last_request: u64,
     /// A crash that a test script has scheduled, as an effect name and a count. The coordinator executes that many
     /// effects with this name, then crashes before the next one.
@@ -145,15 +161,16 @@ impl World {
             let result = Err(RequestError::Unreachable { reason });
             return self.plan_step(
                 self.now + MS,
-                TransactionSimEvent::Heard(CoordinatorResponse {
+                TransactionSimEvent::Heard(Box::new(CoordinatorResponse {
                     client,
                     attempt,
                     result,
-                }),
+                    planned_by: None,
+                })),
             );
         }
         if let CoordinatorRequest::Leave(before) = call.want {
-            let left = |(_, asked): &(&RequestId, &(usize, u64))| **asked == (client, before);
+            let left = |(_, open): &(&RequestId, &OpenCall)| (open.call.client, open.call.attempt) == (client, before);
             let request = coordinator.requests.iter().find(left).map(|(request, _)| *request);
             if let Some(request) = request {
                 coordinator.requests.remove(&request);
@@ -163,9 +180,17 @@ impl World {
         }
         coordinator.last_request += 1;
         let request = RequestId(coordinator.last_request);
-        coordinator.requests.insert(request, (client, attempt));
         let deadline = coordinator.now(self.now) + Duration::from_nanos(call.timeout);
-        match self.input_of(request, call.want, deadline) {
+        let can_move = self.plan.moves.is_some() && matches!(call.want, CoordinatorRequest::Commit(_));
+        let (want, until) = (call.want.clone(), self.now + call.timeout);
+        let planned_by = can_move.then(|| self.map_at(Endpoint::Coordinator(number as u64)));
+        let open = OpenCall {
+            call,
+            until,
+            planned_by,
+        };
+        self.transactions.coordinators[number].requests.insert(request, open);
+        match self.input_of(number, request, want, deadline) {
             Ok(input) => {
                 self.follow(number, &input);
                 self.feed(number, input);
@@ -174,7 +199,24 @@ impl World {
         }
     }
 
-    fn input_of(&self, request: RequestId, want: CoordinatorRequest, deadline: Mono) -> Result<Input, RequestError> {
+    /// Splits a commit by the groups of the coordinator's map.
+    fn plan_commit(&mut self, number: usize, asked: CommitRequest) -> Result<Plan, RequestError> {
+        let mut plan = plan(&self.map_at(Endpoint::Coordinator(number as u64)), asked)?;
+        if self.plan.moves.is_none() {
+            plan.home_slot = None;
+        } else if (self.moves.homes.insert(plan.id, plan.home)).is_some_and(|before| before != plan.home) {
+            self.record.reached(NEW_HOME);
+        }
+        Ok(plan)
+    }
+
+    fn input_of(
+        &mut self,
+        number: usize,
+        request: RequestId,
+        want: CoordinatorRequest,
+        deadline: Mono,
+    ) -> Result<Input, RequestError> {
         Ok(match want {
             CoordinatorRequest::Read { id, parts, consistent } => Input::Read {
                 request,
@@ -185,13 +227,19 @@ impl World {
             },
             CoordinatorRequest::Commit(asked) => Input::Commit {
                 request,
-                plan: plan(&self.plan.map, *asked)?,
+                plan: self.plan_commit(number, *asked)?,
                 deadline,
             },
-            CoordinatorRequest::LookUp { id, places, settle } => Input::LookUp {
+            CoordinatorRequest::LookUp {
+                id,
+                places,
+                home_slot,
+                settle,
+            } => Input::LookUp {
                 request,
                 id,
                 places,
+                home_slot,
                 settle,
                 deadline,
             },
@@ -248,19 +296,35 @@ impl World {
     }
 
     fn answer_client(&mut self, number: usize, request: RequestId, result: Result<Reply, RequestError>) {
-        let Some((client, attempt)) = self.transactions.coordinators[number].requests.remove(&request) else {
+        let Some(open) = self.transactions.coordinators[number].requests.remove(&request) else {
             return;
         };
+        let OpenCall {
+            call,
+            until,
+            planned_by,
+        } = open;
+        let at = self.now + REPLAN_AFTER;
+        if planned_by.is_some() && at < until && matches!(result, Err(RequestError::WrongGroup { .. })) {
+            self.record.reached("commit planned again");
+            let again = Call {
+                timeout: until - at,
+                ..call
+            };
+            return self.plan_step(at, TransactionSimEvent::Call(number, Box::new(again)));
+        }
+        let Call { client, attempt, .. } = call;
         let ends = (Endpoint::Coordinator(number as u64), Endpoint::Client(client as u64));
         self.transmit(ends.0, ends.1, || {
-            let result = result.clone();
-            Some(SimulationEvent::Transactions(TransactionSimEvent::Heard(
+            let (result, planned_by) = (result.clone(), planned_by.clone());
+            Some(SimulationEvent::Transactions(TransactionSimEvent::Heard(Box::new(
                 CoordinatorResponse {
                     client,
                     attempt,
                     result,
+                    planned_by,
                 },
-            )))
+            ))))
         });
     }
 

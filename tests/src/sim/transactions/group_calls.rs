@@ -10,10 +10,11 @@ use crate::sim::network::Endpoint;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MS, Time};
 use crate::sim::world::{SimulationEvent, World};
-use fulcrum_common::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView};
+use fulcrum_common::ClusterMap;
+use fulcrum_common::routing::{AttemptError, Attempts, Next, Primary, RequestKind, RoutingView, has_moved, home_slot};
 use fulcrum_shard_node::event::Event;
 use fulcrum_types::{
-    Answered, BootId, CutOperation, GroupRequest, Level, MapVersion, NodeId, Operation, Participant, RequestError,
+    Answered, BootId, CutOperation, GroupRequest, Level, NodeId, Operation, Participant, RequestError,
     TransactionOperation,
 };
 use std::collections::BTreeMap;
@@ -30,6 +31,10 @@ pub enum Owner {
     Client(usize, u64),
     /// The backup process and its attempt number.
     Backup(u64),
+    /// The driver of a slot move, and the process that runs it.
+    Driver(u64, Endpoint),
+    /// A call of a batch client, and that client.
+    Batch(u64, Endpoint),
 }
 
 /// A call in flight.
@@ -89,7 +94,7 @@ impl GroupCalls {
 }
 
 /// The client number under which the backup process uses the simulated network. No other client has this number.
-const BACKUP_CLIENT: u64 = 9_000;
+pub(super) const BACKUP_CLIENT: u64 = 9_000;
 
 fn end_of(owner: Owner) -> Endpoint {
     match owner {
@@ -97,6 +102,7 @@ fn end_of(owner: Owner) -> Endpoint {
         Owner::Coordinator(number, ..) => Endpoint::Coordinator(number as u64),
         Owner::Client(number, _) => Endpoint::Client(number as u64),
         Owner::Backup(_) => Endpoint::Client(BACKUP_CLIENT),
+        Owner::Driver(_, end) | Owner::Batch(_, end) => end,
     }
 }
 
@@ -136,14 +142,19 @@ impl World {
 
     fn open_call(&mut self, owner: Owner, to: Participant, operation: Operation, span: Time) -> u64 {
         let deadline = self.now + span;
-        let view = self.picture();
+        let view = self.picture(end_of(owner));
         let group_calls = &mut self.transactions.group_calls;
         group_calls.last += 1;
         let number = group_calls.last;
+        let rotation = group_calls.rng.below(64);
+        let attempts = match self.plan.moves {
+            Some(_) => Attempts::for_operation(to.group, &operation, rotation),
+            None => Attempts::new(to.group, kind_of(&operation), rotation),
+        };
         let call = GroupCall {
             owner,
             to,
-            attempts: Attempts::new(to.group, kind_of(&operation), group_calls.rng.below(64)),
+            attempts,
             operation,
             at: None,
             began: self.now,
@@ -160,7 +171,8 @@ impl World {
 
     /// Builds a routing view from the primaries in the metadata store, randomly omitting some. The store's entry is
     /// outdated if a voting group failed over without updating the store.
-    fn picture(&mut self) -> RoutingView {
+    fn picture(&mut self, of: Endpoint) -> RoutingView {
+        let map = self.map_at(of);
         let GroupCalls { rng, ignorance, .. } = &mut self.transactions.group_calls;
         let known = self.metadata.all().iter().filter_map(|(group, configuration)| {
             let primary = Primary {
@@ -169,7 +181,7 @@ impl World {
             };
             (!rng.percent(*ignorance)).then_some((*group, primary))
         });
-        RoutingView::with_primaries(self.plan.map.clone(), known)
+        RoutingView::with_primaries(map, known)
     }
 
     fn owner_is_running(&self, owner: Owner) -> bool {
@@ -178,13 +190,16 @@ impl World {
             Owner::Coordinator(number, incarnation, _) => {
                 self.transactions.coordinators[number].is_running(incarnation)
             }
-            Owner::Client(..) | Owner::Backup(_) => true,
+            Owner::Driver(number, _) => self.is_driver_running(number),
+            Owner::Client(..) | Owner::Backup(_) | Owner::Batch(..) => true,
         }
     }
 
     /// Starts the next attempt of a call, initially or after a pause.
     pub(super) fn call_or_pause(&mut self, number: u64) {
-        let view = self.picture();
+        // Build the view even for a call that has ended, so that existing seeds draw the same random numbers.
+        let from = self.transactions.group_calls.asked_from(number);
+        let view = self.picture(from.unwrap_or(Endpoint::Metadata));
         let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
             return;
         };
@@ -201,11 +216,38 @@ impl World {
             self.transactions.group_calls.open.remove(&number);
             return;
         }
+        let map = self.map_at(end_of(owner));
+        let call = &self.transactions.group_calls.open[&number];
+        let is_retry = call.attempt > 0 || matches!(next, Next::Pause(_));
+        if self.plan.moves.is_some()
+            && is_retry
+            && !matches!(next, Next::Fail(_))
+            && has_moved(&map, call.to, &call.operation)
+        {
+            return self.follow_slot(number, &map);
+        }
         match next {
             Next::Send(node) => self.send_call(number, node),
             Next::Pause(pause) => self.plan_step(self.now + pause.as_nanos() as Time, TransactionSimEvent::Ask(number)),
             Next::Fail(error) => self.end_call(number, Err(error)),
         }
+    }
+
+    /// Handles a call whose keys have moved. A call to a home group goes to the new owner, and any other call ends.
+    fn follow_slot(&mut self, number: u64, map: &ClusterMap) {
+        let Some(call) = self.transactions.group_calls.open.get_mut(&number) else {
+            return;
+        };
+        let Some(slot) = home_slot(&call.operation) else {
+            let map_version = map.version();
+            let error = call.attempts.finally(RequestError::WrongGroup { map_version });
+            return self.end_call(number, Err(error));
+        };
+        call.to.group = map.keyspaces()[&call.to.keyspace].slots.group_of(slot);
+        let in_doubt = call.attempts.is_in_doubt();
+        call.attempts = Attempts::for_operation(call.to.group, &call.operation, number).of_doubt(in_doubt);
+        self.record.reached("call followed the slot of a home group");
+        self.call_or_pause(number);
     }
 
     fn send_call(&mut self, number: u64, node: NodeId) {
@@ -221,7 +263,7 @@ impl World {
         let request = GroupRequest {
             keyspace: call.to.keyspace,
             group: call.to.group,
-            map_version: MapVersion(1),
+            map_version: call.view.map.version(),
             deadline: Duration::from_nanos(left),
             operation: call.operation.clone(),
         };
@@ -341,6 +383,8 @@ impl World {
             }
             Owner::Client(client, attempt) => self.client_is_answered(client, attempt, result),
             Owner::Backup(attempt) => self.on_cut_response(attempt, call.to, result),
+            Owner::Driver(number, _) => self.driver_is_answered(number, result),
+            Owner::Batch(number, _) => self.batch_is_answered(number, result),
         }
     }
 }

@@ -3,6 +3,7 @@
 use super::workload::{CoordinatorRequest, Item};
 use crate::sim::time::Time;
 use bytes::Bytes;
+use fulcrum_common::ClusterMap;
 use fulcrum_coordinator::{CommitRequest, InKeyspace};
 use fulcrum_types::{
     Condition, KeyCondition, KeyWrite, Level, Mutation, Observed, Operation, Participant, Query, ReadRequest, Version,
@@ -110,7 +111,7 @@ pub(super) fn require(commit: &mut CommitRequest, item: &Item, seen: &Observed, 
 }
 
 /// Returns the read for a job that uses no coordinator.
-pub(super) fn plain_read(item: &Item, job: &Job, timeout: Time) -> ClientAction {
+pub(super) fn plain_read(item: &Item, job: &Job, map: Option<&ClusterMap>, timeout: Time) -> ClientAction {
     let key = item.key.key.clone();
     let query = match job {
         Job::Plain { scan: true, .. } => Query::Scan {
@@ -121,9 +122,15 @@ pub(super) fn plain_read(item: &Item, job: &Job, timeout: Time) -> ClientAction 
         },
         _ => Query::get(vec![key]),
     };
+    let is_scan = matches!(query, Query::Scan { .. });
+    let keyspace = map.and_then(|map| map.keyspace(item.at.keyspace)).filter(|_| is_scan);
+    let read = ReadRequest {
+        slots: keyspace.map(|keyspace| Box::new(keyspace.slots.set_of(item.at.group))),
+        ..ReadRequest::new(Level::Linearizable, query)
+    };
     ClientAction::Ask {
         to: item.at,
-        operation: Operation::Read(ReadRequest::new(Level::Linearizable, query)),
+        operation: Operation::Read(read),
         timeout,
     }
 }

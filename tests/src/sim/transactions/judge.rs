@@ -201,6 +201,7 @@ fn judge(world: &mut World) -> Result<(), RunFailure> {
         return Err(broken(UNDECIDED, why.clone()));
     }
     let disks = world.inspect_all().map_err(|reason| broken("storage", reason))?;
+    world.judge_moves(&disks)?;
     let states: Vec<_> = disks
         .iter()
         .map(|((group, node), disk)| disk.state(*group, *node))

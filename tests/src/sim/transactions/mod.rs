@@ -62,7 +62,7 @@ pub enum TransactionSimEvent {
     /// A client's call reaches a coordinator.
     Call(usize, Box<Call>),
     /// A coordinator's response reaches a client.
-    Heard(CoordinatorResponse),
+    Heard(Box<CoordinatorResponse>),
     /// A client starts its next job.
     Begin(usize),
     /// A client repeats a call.
@@ -157,7 +157,7 @@ impl World {
             TransactionSimEvent::Tick(number, incarnation) => self.coordinator_tick(number, incarnation),
             TransactionSimEvent::Start(number) => self.start_coordinator(number),
             TransactionSimEvent::Call(number, call) => self.called(number, *call),
-            TransactionSimEvent::Heard(heard) => self.client_hears(heard),
+            TransactionSimEvent::Heard(heard) => self.client_hears(*heard),
             TransactionSimEvent::Begin(number) => self.client_begins(number),
             TransactionSimEvent::Again(number) => self.client_again(number),
             TransactionSimEvent::GiveUp(number, attempt) => self.client_gives_up(number, attempt),

@@ -49,6 +49,12 @@ impl World {
         let Input::Commit { plan, request, .. } = input else {
             return;
         };
+        let groups = plan.parts.iter().map(|part| part.participant.group).collect();
+        // After a slot move, a repeated one-group commit can span several groups.
+        if plan.shape() == Shape::Spanning || (plan.shape() == Shape::OneGroup && self.plan.moves.is_some()) {
+            let records = &mut self.watch.records;
+            records.begin(plan.id, plan.fingerprint, plan.home.group, groups, self.now);
+        }
         if plan.shape() != Shape::Spanning {
             return;
         }
@@ -62,10 +68,6 @@ impl World {
             forgotten: false,
             request: *request,
         };
-        let groups = plan.parts.iter().map(|part| part.participant.group).collect();
-        self.watch
-            .records
-            .begin(plan.id, plan.fingerprint, plan.home.group, groups, self.now);
         self.transactions.coordinators[number]
             .follows
             .entry(plan.id)

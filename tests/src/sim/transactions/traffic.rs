@@ -56,12 +56,23 @@ impl World {
         &mut self.transactions.clients[number]
     }
 
+    /// Gives a client the current map of its router, in runs with moves.
+    fn route_client(&mut self, number: usize) {
+        let map = self
+            .plan
+            .moves
+            .as_ref()
+            .map(|_| self.map_at(Endpoint::Client(number as u64)));
+        self.client(number).route(map);
+    }
+
     pub(super) fn client_begins(&mut self, number: usize) {
         if !self.load || self.client(number).is_busy() {
             return;
         }
         let now = self.now;
         self.client(number).ids_ahead_ms = self.ids_ahead_ms();
+        self.route_client(number);
         let (clients, workload) = (&mut self.transactions.clients, &self.transactions.workload);
         let wish = clients[number].begin(now, workload);
         self.grant(number, wish);
@@ -70,6 +81,7 @@ impl World {
     /// Starts the given job on a client, instead of a random job.
     pub fn have(&mut self, number: usize, job: Job) {
         let now = self.now;
+        self.route_client(number);
         let (clients, workload) = (&mut self.transactions.clients, &self.transactions.workload);
         let wish = clients[number].start(now, workload, job, None);
         self.grant(number, wish);
@@ -77,6 +89,7 @@ impl World {
 
     pub(super) fn client_again(&mut self, number: usize) {
         let now = self.now;
+        self.route_client(number);
         let wish = self.client(number).again(now);
         self.grant(number, wish);
     }
@@ -93,6 +106,7 @@ impl World {
             client,
             attempt,
             result,
+            planned_by,
         } = heard;
         let now = self.now;
         if let Some(aside) = self.transactions.aside.remove(&(client, attempt)) {
@@ -105,6 +119,10 @@ impl World {
                 format!("client {client} receives{late}: {result:?}")
             });
         if awaited {
+            // The response to a commit names the groups of the coordinator's map.
+            if planned_by.is_some() {
+                self.client(client).route(planned_by);
+            }
             self.with_client(client, |client| client.hears(now, result));
         }
     }
@@ -160,17 +178,18 @@ impl World {
         match wish {
             ClientAction::Call { copies, want, timeout } => {
                 let attempt = self.client(number).attempt();
-                for _ in 0..copies {
-                    let want = want.clone();
-                    self.call(
-                        number,
-                        Call {
-                            client: number,
-                            attempt,
-                            timeout,
-                            want,
-                        },
-                    );
+                for copy in 0..copies {
+                    let call = Call {
+                        client: number,
+                        attempt,
+                        timeout,
+                        want: want.clone(),
+                    };
+                    if copy > 0 && self.plan.moves.is_some() {
+                        self.call_later(number, call);
+                    } else {
+                        self.call(number, call);
+                    }
                 }
                 self.plan_step(
                     self.now + timeout + 100 * MS,
@@ -232,6 +251,14 @@ impl World {
         };
         let coordinators = self.transactions.coordinators.len();
         let to = self.client(number).pick(coordinators);
+        self.plan_step(at, TransactionSimEvent::Call(to, Box::new(call)));
+    }
+
+    /// Sends a call to a random coordinator after a delay, so that slots can move between two copies of a commit.
+    fn call_later(&mut self, number: usize, call: Call) {
+        let coordinators = self.transactions.coordinators.len();
+        let to = self.client(number).pick(coordinators);
+        let at = self.now + self.transactions.rng.skewed(0, 300 * MS);
         self.plan_step(at, TransactionSimEvent::Call(to, Box::new(call)));
     }
 

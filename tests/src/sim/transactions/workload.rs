@@ -7,7 +7,7 @@ use fulcrum_checker::bank::Account;
 use fulcrum_checker::{Element, TransactionKey};
 use fulcrum_coordinator::CommitRequest;
 use fulcrum_two_phase::PlannedRead;
-use fulcrum_types::{AbortCause, Observed, Participant, SessionToken, TransactionId};
+use fulcrum_types::{AbortCause, Observed, Participant, SessionToken, Slot, TransactionId};
 use std::collections::BTreeMap;
 
 /// Opening balance of each account.
@@ -46,6 +46,8 @@ pub enum CoordinatorRequest {
         id: TransactionId,
         /// Candidates for the transaction's home group.
         places: Vec<Participant>,
+        /// The slot of the first written key, if the only candidate was derived from it and slots can move.
+        home_slot: Option<Slot>,
         /// If set, an undecided transaction is aborted with this cause.
         settle: Option<AbortCause>,
     },

@@ -63,7 +63,7 @@ impl Logged {
     }
 
     fn changes(&self, index: Index) -> Vec<Change> {
-        changes_of(&self.noted(index, index)[0]).unwrap()
+        changes_of(&self.noted(index, index)[0], self.machine.version_bases()).unwrap()
     }
 
     fn reported(&self, index: Index) -> Vec<String> {
@@ -232,7 +232,11 @@ fn replayed_changes_produce_the_state() {
             for change in logged.changes(index) {
                 play(&mut model, change, seed);
             }
-            let rows = logged.machine.scan(&logged.store, b"", b"", 100, 1 << 20).unwrap().rows;
+            let rows = logged
+                .machine
+                .scan(&logged.store, b"", b"", 100, 1 << 20, None)
+                .unwrap()
+                .rows;
             let seen: BTreeMap<Bytes, (u64, Bytes, u64)> = rows
                 .into_iter()
                 .map(|(key, found)| (key, (found.version.0, found.value, found.expires_at_ms)))

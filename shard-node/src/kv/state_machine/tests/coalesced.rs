@@ -76,7 +76,7 @@ fn a_retry_is_recognized_alone_and_in_another_coalesced_request() {
         Some(("1".into(), 1)),
         "a retry must not write the key again"
     );
-    let known = bench.machine.outcome(&bench.store, &second.unwrap()).unwrap();
+    let known = bench.machine.outcome(&bench.store, &second.unwrap(), Slot(0)).unwrap();
     assert!(matches!(known, RecordedOutcome::Known(outcomes) if outcomes.len() == 1));
 }
 
@@ -103,7 +103,7 @@ fn rejected_and_blocked_writes_do_not_affect_others() {
     for key in ["locked", "a", "b"] {
         assert_eq!(bench.get(key), None, "{key}");
     }
-    let known = bench.machine.outcome(&bench.store, &locked.unwrap()).unwrap();
+    let known = bench.machine.outcome(&bench.store, &locked.unwrap(), Slot(0)).unwrap();
     assert_eq!(known, RecordedOutcome::NotSeen, "a blocked write must leave no outcome");
 }
 

@@ -156,7 +156,12 @@ impl Bench {
         fingerprint: Option<Fingerprint>,
         cause: AbortCause,
     ) -> ApplyOutcome {
-        let decide = Decide { id, fingerprint, cause };
+        let decide = Decide {
+            id,
+            fingerprint,
+            cause,
+            home_slot: None,
+        };
         self.command(time, Command::Decide(decide))
     }
 

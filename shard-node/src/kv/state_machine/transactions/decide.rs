@@ -20,12 +20,22 @@ impl StateMachine {
         asked: &Decide,
     ) -> Result<ApplyOutcome, StorageError> {
         let id = asked.id;
-        let known = self.transaction(store, id)?;
+        let known = self.as_home(store, id)?;
         if let Some((home, held)) = known.as_ref().and_then(home_elsewhere) {
             return Ok(match asked.fingerprint {
                 // In this group, the id belongs to a transaction with a different fingerprint. The requested
                 // transaction can therefore never be prepared here.
                 Some(of) if of != held => recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.group })),
+                // A participant has prepared the transaction with this group as its home, and this group has prepared
+                // it with another home. Each prepare prevents the other commit. Without this answer, both groups would
+                // ask each other forever.
+                Some(_) if asked.home_slot.is_none() && self.has_moved() && self.promise_to(id).is_some() => {
+                    recorded(Decision::Aborted(AbortCause::NotPrepared { group: self.group }))
+                }
+                // The home slot may have moved here from `home`. The transaction then ends as an abort there.
+                _ if asked.home_slot.is_some() && self.has_moved() && self.promise_to(id).is_some() => {
+                    ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
+                }
                 _ => ApplyOutcome::Rejected(ApplyRejection::NotTheHome { id, home }),
             });
         }
@@ -35,6 +45,9 @@ impl StateMachine {
                 return Ok(recorded(Decision::Aborted(*cause)));
             }
             Some(TransactionRecord::Prepared(_) | TransactionRecord::Resolved { .. }) | None => {}
+        }
+        if asked.home_slot.is_some_and(|slot| !self.serves(slot)) {
+            return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         let cause = match self.age(id, moment.time) {
             // The transaction is older than the maximum transaction age. It may have committed, and its record may have

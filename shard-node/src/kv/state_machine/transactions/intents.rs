@@ -99,6 +99,7 @@ impl StateMachine {
         let found = self.read_record(store, key)?;
         let replaced = size_of(key, found.as_ref());
         let upon_expired = found.as_ref().and_then(|record| record.expired(now));
+        self.touch(store, key, found.as_ref().map(|found| found.version), record.version);
         let existed = found.is_some_and(|record| record.visible(now).is_some());
         match &record.content {
             Content::Value { expires_at_ms, .. } => {

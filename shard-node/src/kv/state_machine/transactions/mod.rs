@@ -7,8 +7,8 @@
 //!
 //! **Protocol.** Each transaction has one [`record`] per group, and transaction commands change that record.
 //! `docs/transactions.md` lists all commands and states. A prepare takes all locks of its part or none ([`locks`]), and
-//! stores its writes as [`intents`]. When the commit is known, the intents become values. Their version is the index of
-//! the prepare.
+//! stores its writes as [`intents`]. When the commit is known, the intents become values. They get the version of the
+//! prepare.
 //!
 //! A command that needs a locked key is *blocked*. A prepare is rejected instead if an older transaction holds the
 //! lock. The state machine records nothing for a blocked command. One age check decides both when a transaction's
@@ -25,6 +25,7 @@ mod codec;
 mod decide;
 mod intents;
 mod locks;
+mod markers;
 pub(super) mod pinned;
 mod planted;
 mod prepare;
@@ -38,13 +39,15 @@ pub use prepare::LockKeys;
 pub use record::{Committed, Prepared};
 pub use table::TransactionEvent;
 
+pub(super) use markers::Marker;
 pub(super) use table::Table;
 
 use super::{ApplyOutcome, StateMachine, damaged};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
 use fulcrum_types::{
-    Decision, Epoch, GroupId, Index, ReplicatedTime, TransactionAnswer, TransactionId, TransactionState, Verdict, Vote,
+    Decision, Epoch, GroupId, Index, LogPosition, ReplicatedTime, TransactionAnswer, TransactionId, TransactionState,
+    Verdict, Version, Vote,
 };
 use record::TransactionRecord;
 use std::sync::Arc;
@@ -55,6 +58,14 @@ pub(super) struct Moment {
     pub(super) epoch: Epoch,
     pub(super) index: Index,
     pub(super) time: ReplicatedTime,
+    /// The version of the entry's writes.
+    pub(super) version: Version,
+}
+
+impl Moment {
+    pub(super) fn position(self) -> LogPosition {
+        LogPosition::new(self.epoch, self.index)
+    }
 }
 
 /// Age of a transaction, compared with the group's replicated time.
@@ -114,18 +125,24 @@ impl StateMachine {
         find(reader, self.group, self.generation, id)
     }
 
-    fn put_transaction(&self, store: &mut Store, id: TransactionId, record: Bytes) {
+    fn put_transaction(&mut self, store: &mut Store, id: TransactionId, record: Bytes) {
+        if let Some(log) = &mut self.transactions.marker_log {
+            log.changed.insert(id, self.applied.position.index.next());
+        }
         store.put(Space::State, self.transaction_key(id), record);
     }
 
-    fn drop_transaction(&self, store: &mut Store, id: TransactionId) {
+    fn drop_transaction(&mut self, store: &mut Store, id: TransactionId) {
+        if let Some(log) = &mut self.transactions.marker_log {
+            log.changed.remove(&id);
+        }
         store.delete(Space::State, self.transaction_key(id));
     }
 
     /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group
     /// resolved the transaction as a participant, because only the home group reports the decision.
     pub fn state_of(&self, store: &Store, id: TransactionId) -> Result<Option<TransactionState>, StorageError> {
-        Ok(Some(match self.transaction(store, id)? {
+        Ok(Some(match self.as_home(store, id)? {
             Some(TransactionRecord::Committed(committed)) => TransactionState::Decided(committed.decision()),
             Some(TransactionRecord::Aborted(cause) | TransactionRecord::Refused(cause)) => {
                 TransactionState::Decided(Decision::Aborted(cause))

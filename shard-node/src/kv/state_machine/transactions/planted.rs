@@ -7,7 +7,7 @@ use crate::bugs::Bug;
 use crate::kv::state_machine::value::ValueRecord;
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
-use fulcrum_types::{PrepareRequest, Resolved, TransactionId, Version};
+use fulcrum_types::{PrepareRequest, Resolved, TransactionId};
 
 impl Table {
     /// Releases the shared locks of a transaction.
@@ -42,7 +42,7 @@ impl StateMachine {
     /// [`StateMachine::apply_again`].
     pub(super) fn plant_in_value(&mut self, moment: Moment, id: TransactionId, key: &Bytes, record: &mut ValueRecord) {
         if self.bugs.has(Bug::VersionOfTheResolve) {
-            record.version = Version(moment.index.0);
+            record.version = moment.version;
         }
         if self.bugs.has(Bug::ApplyIntentsTwice) {
             let written = self.transactions.written.entry(id).or_default();

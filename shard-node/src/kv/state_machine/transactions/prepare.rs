@@ -14,8 +14,8 @@ use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_common::record::command::writes_of;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, Part, Participant, PrepareRequest, Priority, Transact, TransactionId, Version,
-    Vote, WriteOp,
+    AbortCause, CommittedPart, Decision, Part, Participant, PrepareRequest, Priority, Transact, TransactionId, Vote,
+    WriteOp,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,6 +50,10 @@ impl LockKeys {
         }
     }
 
+    fn iter(&self) -> impl Iterator<Item = &Bytes> {
+        self.exclusive.iter().chain(&self.shared)
+    }
+
     fn with_modes(&self) -> impl Iterator<Item = (&Bytes, Mode)> {
         let exclusive = self.exclusive.iter().map(|key| (key, Mode::Exclusive));
         exclusive.chain(self.shared.iter().map(|key| (key, Mode::Shared)))
@@ -68,8 +72,14 @@ impl StateMachine {
         let id = request.id;
         // Annotate the entry as having no effect. A commit clears the flag.
         self.annotation.nothing = true;
-        match self.transaction(store, id)? {
+        match self.as_home(store, id)? {
             None => {}
+            // A coordinator with an older cluster map has split this transaction over two groups.
+            Some(TransactionRecord::Prepared(known))
+                if known.fingerprint == request.fingerprint && self.has_moved() =>
+            {
+                return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
+            }
             Some(TransactionRecord::Committed(known)) if known.fingerprint == request.fingerprint => {
                 return Ok(vote(Vote::Decided(known.decision())));
             }
@@ -85,6 +95,9 @@ impl StateMachine {
             return Ok(ApplyOutcome::Rejected(error));
         }
         let keys = LockKeys::of(&request.part);
+        if !self.may_apply(keys.iter()) {
+            return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
+        }
         if let Judged::Blocked(by) | Judged::Dies(by) = self.judge(&keys, None) {
             return Ok(ApplyOutcome::Blocked { by });
         }
@@ -92,7 +105,7 @@ impl StateMachine {
             self.record_abort(store, moment, id, cause);
             return Ok(vote(Vote::Decided(Decision::Aborted(cause))));
         }
-        let version = Version(moment.index.0);
+        let version = moment.version;
         self.write_part(store, moment, &request.part)?;
         let committed = Committed {
             fingerprint: request.fingerprint,
@@ -119,9 +132,12 @@ impl StateMachine {
             // Annotate the entry as having no effect. A commit clears the flag.
             self.annotation.nothing = true;
         }
-        let known = self.transaction(store, id)?;
+        let known = match request.decides() {
+            true => self.as_home(store, id)?,
+            false => self.as_participant(store, id)?,
+        };
         if let Some(known) = known.filter(|known| !self.ignores(known, request)) {
-            return Ok(repeated(id, known, request));
+            return Ok(repeated(id, known, request, self.has_moved()));
         }
         if self.is_paused(moment) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::PausedForBackup));
@@ -133,6 +149,9 @@ impl StateMachine {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::TooManyPrepared));
         }
         let keys = LockKeys::of(&request.part);
+        if !self.may_apply(keys.iter()) || (!request.decides() && self.awaits_seal(moment.time, keys.iter())) {
+            return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
+        }
         let cause = match self.judge(&keys, Some((request.priority, id))) {
             _ if request.decides() && self.bugs.has(Bug::CommitPastLocks) => {
                 self.objection(store, moment, &request.part)?
@@ -152,7 +171,7 @@ impl StateMachine {
         if request.decides() {
             return self.commit_at_home(store, moment, request);
         }
-        let version = Version(moment.index.0);
+        let version = moment.version;
         self.promise(store, moment, request, keys)?;
         Ok(vote(Vote::Prepared { version }))
     }
@@ -165,7 +184,7 @@ impl StateMachine {
         moment: Moment,
         request: &PrepareRequest,
     ) -> Result<ApplyOutcome, StorageError> {
-        let version = Version(moment.index.0);
+        let version = moment.version;
         self.write_part(store, moment, &request.part)?;
         let part = |participant: &Participant| {
             let vote = request.votes.iter().find(|vote| vote.participant == *participant);
@@ -186,7 +205,7 @@ impl StateMachine {
     fn write_part(&mut self, store: &mut Store, moment: Moment, part: &Part) -> Result<(), StorageError> {
         self.annotation.nothing = false;
         for (number, op) in (0..).zip(writes_of(part)) {
-            self.write_one(store, Version(moment.index.0), moment.time, number, &op)?;
+            self.write_one(store, moment, number, &op)?;
         }
         Ok(())
     }
@@ -198,7 +217,7 @@ impl StateMachine {
         request: &PrepareRequest,
         keys: LockKeys,
     ) -> Result<(), StorageError> {
-        let version = Version(moment.index.0);
+        let version = moment.version;
         for write in &request.part.writes {
             self.store_intent(store, request.id, version, moment.time, write);
         }
@@ -262,13 +281,16 @@ impl StateMachine {
     }
 
     /// Returns a transaction that holds a lock on one of the written keys.
-    pub(in crate::kv::state_machine) fn writes_blocked_by(&self, ops: &[WriteOp]) -> Option<TransactionId> {
+    pub(in crate::kv::state_machine) fn writes_blocked_by<'a>(
+        &self,
+        mut ops: impl Iterator<Item = &'a WriteOp>,
+    ) -> Option<TransactionId> {
         let locks = &self.transactions.locks;
         if locks.is_empty() {
             return None;
         }
         let first = |op: &WriteOp| locks.in_the_way(&op.key, Mode::Exclusive).first().copied();
-        ops.iter().find_map(first)
+        ops.find_map(first)
     }
 
     /// Checks the reads and conditions of a transaction part. Returns the abort cause for the first one that fails.
@@ -305,7 +327,7 @@ impl StateMachine {
 }
 
 /// Answers a prepare whose transaction already has a record in this group. The record determines the answer.
-fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareRequest) -> ApplyOutcome {
+fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareRequest, has_moved: bool) -> ApplyOutcome {
     let fingerprint = match &known {
         TransactionRecord::Prepared(prepared) => Some(prepared.fingerprint),
         TransactionRecord::Resolved { fingerprint, .. } => Some(*fingerprint),
@@ -316,6 +338,13 @@ fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareReques
         return ApplyOutcome::Rejected(ApplyRejection::TransactionIdReused(id));
     }
     match known {
+        // Coordinators with different cluster maps have split the transaction differently. A yes vote would not cover
+        // this part. The sender retries until the prepared attempt is resolved.
+        TransactionRecord::Prepared(prepared)
+            if (has_moved || !request.decides()) && !is_same_part(&prepared, request) =>
+        {
+            ApplyOutcome::Rejected(ApplyRejection::SlotMoving)
+        }
         // The request names this group as the home group, but the record names another. This can happen when
         // coordinators with different cluster maps split the transaction differently.
         TransactionRecord::Prepared(Prepared { home, .. }) | TransactionRecord::Resolved { home, .. }
@@ -330,6 +359,12 @@ fn repeated(id: TransactionId, known: TransactionRecord, request: &PrepareReques
         TransactionRecord::Resolved { version, .. } => vote(Vote::Resolved { version }),
         TransactionRecord::Committed(committed) => decided(committed.decision()),
     }
+}
+
+fn is_same_part(prepared: &Prepared, request: &PrepareRequest) -> bool {
+    let keys = LockKeys::of(&request.part);
+    (prepared.home, &prepared.participants) == (request.home, &request.participants)
+        && (&prepared.exclusive, &prepared.shared) == (&keys.exclusive, &keys.shared)
 }
 
 fn bytes_of(part: &Part) -> u64 {

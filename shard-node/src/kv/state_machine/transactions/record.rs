@@ -30,7 +30,7 @@ pub(super) enum TransactionRecord {
 /// A prepared transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepared {
-    /// Version of its writes: the index of the prepare.
+    /// Version of its writes: the version of the prepare entry.
     pub version: Version,
     /// Priority for wait-die. It decides which transaction waits for a lock and which one is aborted.
     pub priority: Priority,

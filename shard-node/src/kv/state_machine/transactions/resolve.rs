@@ -30,7 +30,7 @@ impl StateMachine {
         resolution: Resolution,
     ) -> Result<Resolved, StorageError> {
         let Resolution { id, verdict } = resolution;
-        let known = self.transaction(store, id)?;
+        let known = self.as_participant(store, id)?;
         match (known, verdict) {
             (Some(TransactionRecord::Prepared(prepared)), Verdict::Commit(fingerprint)) => {
                 if prepared.fingerprint != fingerprint {

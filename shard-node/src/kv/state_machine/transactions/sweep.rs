@@ -14,7 +14,17 @@ use fulcrum_types::{ReplicatedTime, TransactionId};
 impl StateMachine {
     /// Schedules the transaction's record to be checked for removal at `at_ms`.
     pub(super) fn schedule_transaction(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
-        store.put(Space::State, self.due_key(at_ms, id), Bytes::new());
+        self.schedule_key(store, at_ms, self.due_key(at_ms, id));
+    }
+
+    /// Schedules an imported marker to be checked for removal at `at_ms`. One more byte in the key distinguishes the
+    /// entry from that of the group's own record.
+    pub(super) fn schedule_marker(&mut self, store: &mut Store, at_ms: u64, id: TransactionId) {
+        self.schedule_key(store, at_ms, [&self.due_key(at_ms, id)[..], &[1]].concat().into());
+    }
+
+    fn schedule_key(&mut self, store: &mut Store, at_ms: u64, key: Bytes) {
+        store.put(Space::State, key, Bytes::new());
         let next = &mut self.transactions.next_due_ms;
         *next = (*next).min(at_ms);
     }
@@ -34,7 +44,7 @@ impl StateMachine {
 
     /// Returns when the record of a resolved commit expires, in milliseconds. The record is removed earlier if the
     /// number of records exceeds `Limits::decided`.
-    fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
+    pub(super) fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
         let retained = decided_at_ms
             .saturating_add(self.limits.retention_ms())
             .saturating_add(1);
@@ -65,9 +75,13 @@ impl StateMachine {
         let Due { entries, next_ms } = due(store, self.place(), StateKind::TransactionDue, from_ms, now, most)?;
         self.transactions.next_due_ms = next_ms;
         for entry in entries {
+            let is_imported = entry.own.len() > ID_BYTES;
             let id = id_from_key(&mut Decoder::new(entry.own)).map_err(|e| damaged("transaction expiry index", e))?;
             store.delete(Space::State, entry.index_key);
-            self.outlive(store, id)?;
+            match is_imported {
+                true => self.outlive_marker(store, id, entry.at_ms)?,
+                false => self.outlive(store, id)?,
+            }
         }
         Ok(())
     }

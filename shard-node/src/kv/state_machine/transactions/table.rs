@@ -2,6 +2,7 @@
 
 use super::codec::id_from_key;
 use super::locks::{Locks, Mode};
+use super::markers::MarkerLog;
 use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
@@ -49,6 +50,7 @@ pub(in crate::kv::state_machine) struct Table {
     pub(in crate::kv::state_machine) locks: Locks,
     /// No transaction record is due for removal before this replicated time.
     pub(super) next_due_ms: u64,
+    pub(super) marker_log: Option<MarkerLog>,
     pub(super) events: Vec<TransactionEvent>,
     /// The values that each commit wrote, kept for a planted bug that writes them again.
     pub(super) written: BTreeMap<TransactionId, Vec<(Bytes, ValueRecord)>>,

@@ -22,6 +22,7 @@ fn a_write_is_read_at_every_level_on_every_replica() {
         assert_eq!((value, receipt.achieved), (Some(b"1".to_vec()), level));
         let query = Query::get(vec!["a".into()]);
         let session = ReadRequest {
+            slots: None,
             level: Level::Session,
             acceptable: vec![],
             seen: Some(seen),
@@ -107,7 +108,15 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
     world.until_in_sync(3);
     let again = world.ask(primary, once).unwrap();
     assert_eq!(again.answer, first.answer);
-    let found = world.ask(primary, Operation::Outcome(key)).unwrap();
+    let found = world
+        .ask(
+            primary,
+            Operation::Outcome {
+                key,
+                slot: Default::default(),
+            },
+        )
+        .unwrap();
     let outcomes = first.answer.written().unwrap().to_vec();
     assert_eq!(found.answer, Answer::Outcome(RecordedOutcome::Known(outcomes)));
     let place = |receipt: &Receipt| (receipt.epoch, receipt.index);

@@ -124,6 +124,7 @@ fn decide(id: TransactionId, cause: AbortCause) -> Operation {
         id,
         fingerprint: Some(fingerprint(id)),
         cause,
+        home_slot: None,
     }))
 }
 

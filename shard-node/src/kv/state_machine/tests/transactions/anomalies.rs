@@ -38,7 +38,7 @@ fn dirty_read() {
     bench.prepare(id(1), part().put("x", "dirty"));
     assert_eq!(bench.get("x").unwrap().0, "old");
     assert_eq!(
-        bench.machine.scan(&bench.store, b"", b"", 10, 1000).unwrap().rows[0]
+        bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap().rows[0]
             .1
             .value,
         "old"
@@ -152,7 +152,7 @@ fn phantoms_are_possible_unless_a_key_represents_the_range() {
     assert!(
         bench
             .machine
-            .scan(&bench.store, b"r/", b"r0", 10, 1000)
+            .scan(&bench.store, b"r/", b"r0", 10, 1000, None)
             .unwrap()
             .rows
             .is_empty()

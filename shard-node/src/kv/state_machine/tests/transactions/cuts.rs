@@ -30,7 +30,16 @@ impl Bench {
     fn page(&self, start: &'static str, max_bytes: usize) -> CutPage {
         let machine = &self.machine;
         let (at, start) = (machine.time(), start.as_bytes());
-        page(&self.store, GROUP, machine.generation, at, start, max_bytes).unwrap()
+        page(
+            &self.store,
+            GROUP,
+            machine.generation,
+            Default::default(),
+            at,
+            start,
+            max_bytes,
+        )
+        .unwrap()
     }
 }
 
@@ -194,7 +203,16 @@ fn pages_contain_each_value_and_intent_once() {
     let (mut together, mut start, mut pages) = (CutPage::default(), Bytes::new(), 0);
     loop {
         let machine = &bench.machine;
-        let one = page(&bench.store, GROUP, machine.generation, machine.time(), &start, 1).unwrap();
+        let one = page(
+            &bench.store,
+            GROUP,
+            machine.generation,
+            Default::default(),
+            machine.time(),
+            &start,
+            1,
+        )
+        .unwrap();
         together.rows.extend(one.rows);
         together.intents.extend(one.intents);
         pages += 1;

@@ -250,6 +250,7 @@ fn any_command(random: &mut Random, time: u64) -> Command {
             id,
             fingerprint: any_fingerprint(random, id),
             cause: AbortCause::Client,
+            home_slot: None,
         }),
         4 => Command::Resolve(vec![Resolution {
             id,

@@ -7,6 +7,7 @@ fn abort_request(id: TransactionId) -> TransactionOperation {
         id,
         fingerprint: Some(fingerprint(id)),
         cause: AbortCause::Abandoned,
+        home_slot: None,
     })
 }
 

@@ -166,6 +166,7 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
     world.ask(primary, write(vec![put("b", "new")])).unwrap();
     let coalesced = |keys: [&'static str; 2], level| {
         Operation::Read(ReadRequest {
+            slots: None,
             level,
             acceptable: vec![],
             seen: None,
@@ -195,6 +196,7 @@ fn only_levels_that_require_the_latest_value_look_up_intents() {
         let query = Query::get(vec!["a".into()]);
         let epoch = Epoch(1);
         Operation::Read(ReadRequest {
+            slots: None,
             level: Level::Session,
             acceptable: vec![],
             seen: Some(LogPosition { epoch, index }),

@@ -16,6 +16,7 @@ fn scans_return_committed_intents_in_their_range() {
     ));
     let scan = |limit| {
         Operation::Read(ReadRequest {
+            slots: None,
             level: Level::Linearizable,
             acceptable: vec![],
             seen: None,
@@ -56,6 +57,7 @@ fn scans_return_committed_intents_in_their_range() {
 /// Returns the read that fetches the initial rows of a watch.
 fn current() -> Operation {
     Operation::Read(ReadRequest {
+        slots: None,
         level: Level::Linearizable,
         acceptable: vec![],
         seen: None,

@@ -11,21 +11,27 @@
 //! The outcomes are in the store. Only their sequence numbers and sizes are in memory. The table's size is computed
 //! from its content alone, so all replicas reject the same requests at the size limit, even after a restart.
 
+mod moved;
+
+pub(super) use moved::MovedClient;
+
 use super::{ApplyRejection, Limits, damaged};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, Malformed, put_varint};
-use fulcrum_types::{
-    ClientId, GroupId, IdempotencyKey, RecordedOutcome, ReplicatedTime, Sequence, Version, WriteOutcome,
-};
+use fulcrum_common::record::slot_move::{get_slot, put_slot};
+use fulcrum_common::record::{Decoder, Malformed, decode_with, put_varint};
+use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, Version, WriteOutcome};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The outcomes of a request's writes, in order, each with the slot of its key.
+pub(super) type Recorded = Vec<(Slot, WriteOutcome)>;
 
 /// What the table knows about a request before it is applied.
 pub(super) enum Seen {
     /// The request is new and must be applied.
     New,
     /// The request was applied before, with these outcomes.
-    Before(Vec<WriteOutcome>),
+    Before(Recorded),
     /// The request must not be applied.
     Rejected(ApplyRejection),
 }
@@ -51,14 +57,22 @@ const OUTCOME_BYTES: usize = 64;
 struct Client {
     issued_at_ms: u64,
     low_water: Sequence,
-    /// Stored outcomes, with the size of each in bytes.
-    kept: BTreeMap<Sequence, usize>,
+    kept: BTreeMap<Sequence, Kept>,
+    /// The client has not changed after this index. Only slot moves read it, and it can differ between replicas.
+    changed_at: Index,
+}
+
+/// A stored outcome.
+struct Kept {
+    bytes: usize,
+    /// See [`Client::changed_at`].
+    changed_at: Index,
 }
 
 impl Client {
     /// Returns the size of all outcomes below a sequence number, in bytes.
     fn bytes_below(&self, sequence: Sequence) -> usize {
-        self.kept.range(..sequence).map(|(_, bytes)| bytes).sum()
+        self.kept.range(..sequence).map(|(_, kept)| kept.bytes).sum()
     }
 }
 
@@ -83,7 +97,8 @@ impl Place {
 }
 
 impl RetryTable {
-    pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+    /// Loads the table of a state whose last applied entry is at `changed_at`.
+    pub(super) fn load(reader: &impl Reader, place: Place, changed_at: Index) -> Result<Self, StorageError> {
         let mut table = RetryTable::default();
         let (start, end) = state_range(place.group, place.generation, StateKind::Client);
         for record in reader.range(Space::State, &start, &end) {
@@ -97,6 +112,7 @@ impl RetryTable {
                     issued_at_ms,
                     low_water,
                     kept: BTreeMap::new(),
+                    changed_at,
                 },
             );
             table.bytes += CLIENT_BYTES;
@@ -111,7 +127,7 @@ impl RetryTable {
                 .get_mut(&client)
                 .ok_or_else(|| damaged("outcome", "its client is unknown"))?;
             let bytes = OUTCOME_BYTES + outcomes.len();
-            client.kept.insert(sequence, bytes);
+            client.kept.insert(sequence, Kept { bytes, changed_at });
             table.bytes += bytes;
         }
         Ok(table)
@@ -148,7 +164,7 @@ impl RetryTable {
             return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
         }
         if client.kept.contains_key(&key.sequence) {
-            return Ok(Seen::Before(read_outcome(reader, place, key)?));
+            return Ok(Seen::Before(read_outcome(reader, place, key.client, key.sequence)?));
         }
         // Recording this request will drop the outcomes below its low-water mark, so those outcomes do not count
         // towards the limits.
@@ -168,16 +184,52 @@ impl RetryTable {
         })
     }
 
-    /// Stores the outcome of a new request. Drops the outcomes below its low-water mark.
-    pub(super) fn record(&mut self, store: &mut Store, place: Place, key: &IdempotencyKey, outcomes: &[WriteOutcome]) {
+    /// Stores the outcomes of a request, in the entry at `index`. Drops the outcomes below its low-water mark.
+    pub(super) fn record(
+        &mut self,
+        store: &mut Store,
+        place: Place,
+        index: Index,
+        key: &IdempotencyKey,
+        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+    ) {
+        let known = self.advance(store, place, index, key);
+        if key.sequence < known.low_water {
+            return;
+        }
+        let mut record = BytesMut::with_capacity(outcomes.size_hint().0 * 8);
+        put_outcomes(&mut record, outcomes);
+        let bytes = OUTCOME_BYTES + record.len();
+        let replaced = known.kept.insert(
+            key.sequence,
+            Kept {
+                bytes,
+                changed_at: index,
+            },
+        );
+        self.bytes += bytes;
+        let stored_key = place.outcome(key.client, key.sequence);
+        match replaced {
+            // With `put_new`, an outcome that is dropped before its batch is written never reaches the disk. This
+            // applies to most outcomes.
+            None => store.put_new(Space::State, stored_key, record.freeze()),
+            Some(replaced) => {
+                self.bytes -= replaced.bytes;
+                store.put(Space::State, stored_key, record.freeze());
+            }
+        }
+    }
+
+    /// Adds the client of `key` if it is new, and raises its low-water mark to that of `key`.
+    fn advance(&mut self, store: &mut Store, place: Place, index: Index, key: &IdempotencyKey) -> &mut Client {
         let bytes = &mut self.bytes;
         let known = self.clients.entry(key.client).or_insert_with(|| {
             *bytes += CLIENT_BYTES;
             self.by_age.insert((0, key.client));
             Client::default()
         });
-        let mut drop_one = |sequence, freed| {
-            *bytes -= freed;
+        let mut drop_one = |sequence, freed: Kept| {
+            *bytes -= freed.bytes;
             store.delete(Space::State, place.outcome(key.client, sequence));
         };
         if known.issued_at_ms != key.issued_at_ms {
@@ -200,16 +252,9 @@ impl RetryTable {
             let (sequence, freed) = first.remove_entry();
             drop_one(sequence, freed);
         }
-        if key.sequence >= known.low_water {
-            let record = encode_outcomes(outcomes);
-            let taken = OUTCOME_BYTES + record.len();
-            known.kept.insert(key.sequence, taken);
-            self.bytes += taken;
-            // `put_new` is safe, because `check` has established that the key is new. With `put_new`, an outcome that
-            // is dropped before its batch is written never reaches the disk. This applies to most outcomes.
-            store.put_new(Space::State, place.outcome(key.client, key.sequence), record);
-        }
+        known.changed_at = index;
         self.changed.insert(key.client);
+        known
     }
 
     /// Stages the records of all changed clients.
@@ -231,20 +276,20 @@ impl RetryTable {
         limits: &Limits,
         key: &IdempotencyKey,
         now: ReplicatedTime,
-    ) -> Result<RecordedOutcome, StorageError> {
+    ) -> Result<Seen, StorageError> {
         if is_expired(key.issued_at_ms, limits, now) {
-            return Ok(RecordedOutcome::Expired);
+            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
         }
         let Some(client) = self.known(key.client, limits, now) else {
-            return Ok(RecordedOutcome::NotSeen);
+            return Ok(Seen::New);
         };
         if key.sequence < client.low_water || client.issued_at_ms != key.issued_at_ms {
-            return Ok(RecordedOutcome::Expired);
+            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
         }
         if !client.kept.contains_key(&key.sequence) {
-            return Ok(RecordedOutcome::NotSeen);
+            return Ok(Seen::New);
         }
-        Ok(RecordedOutcome::Known(read_outcome(reader, place, key)?))
+        Ok(Seen::Before(read_outcome(reader, place, key.client, key.sequence)?))
     }
 
     /// Removes up to `most` records of expired clients.
@@ -263,7 +308,7 @@ impl RetryTable {
             while left > 0
                 && let Some((sequence, freed)) = client.kept.pop_first()
             {
-                self.bytes -= freed;
+                self.bytes -= freed.bytes;
                 store.delete(Space::State, place.outcome(id, sequence));
                 left -= 1;
             }
@@ -298,10 +343,15 @@ fn own_key(key: &Bytes, prefix: usize, length: usize) -> Result<Bytes, StorageEr
     }
 }
 
-fn read_outcome(reader: &impl Reader, place: Place, key: &IdempotencyKey) -> Result<Vec<WriteOutcome>, StorageError> {
-    let record = reader.get(Space::State, &place.outcome(key.client, key.sequence))?;
+fn read_outcome(
+    reader: &impl Reader,
+    place: Place,
+    client: ClientId,
+    sequence: Sequence,
+) -> Result<Recorded, StorageError> {
+    let record = reader.get(Space::State, &place.outcome(client, sequence))?;
     let record = record.ok_or_else(|| damaged("outcome", "the record is missing"))?;
-    decode_outcomes(record).map_err(|e| damaged("outcome", e))
+    decode_with(record, get_outcomes).map_err(|e| damaged("outcome", e))
 }
 
 fn decode_client(record: Bytes) -> Result<(u64, Sequence), Malformed> {
@@ -316,29 +366,28 @@ const APPLIED_OVER_VALUE: u8 = 1;
 const FAILED_ABSENT: u8 = 2;
 const FAILED_AT_VERSION: u8 = 3;
 
-fn encode_outcomes(outcomes: &[WriteOutcome]) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(outcomes.len() * 6);
-    for outcome in outcomes {
+fn put_outcomes(buffer: &mut BytesMut, outcomes: impl Iterator<Item = (Slot, WriteOutcome)>) {
+    for (slot, outcome) in outcomes {
+        put_slot(buffer, slot);
         match outcome {
             WriteOutcome::Applied { version, existed } => {
-                buffer.put_u8(if *existed { APPLIED_OVER_VALUE } else { APPLIED });
-                put_varint(&mut buffer, version.0);
+                buffer.put_u8(if existed { APPLIED_OVER_VALUE } else { APPLIED });
+                put_varint(buffer, version.0);
             }
             WriteOutcome::ConditionFailed { current: None } => buffer.put_u8(FAILED_ABSENT),
             WriteOutcome::ConditionFailed { current: Some(version) } => {
                 buffer.put_u8(FAILED_AT_VERSION);
-                put_varint(&mut buffer, version.0);
+                put_varint(buffer, version.0);
             }
         }
     }
-    buffer.freeze()
 }
 
-fn decode_outcomes(record: Bytes) -> Result<Vec<WriteOutcome>, Malformed> {
-    let mut decoder = Decoder::new(record);
+fn get_outcomes(decoder: &mut Decoder) -> Result<Recorded, Malformed> {
     let mut outcomes = Vec::new();
-    while decoder.remaining() > 0 {
-        outcomes.push(match decoder.u8()? {
+    while !decoder.is_empty() {
+        let slot = get_slot(decoder)?;
+        let outcome = match decoder.u8()? {
             tag @ (APPLIED | APPLIED_OVER_VALUE) => WriteOutcome::Applied {
                 version: Version(decoder.varint()?),
                 existed: tag == APPLIED_OVER_VALUE,
@@ -348,7 +397,8 @@ fn decode_outcomes(record: Bytes) -> Result<Vec<WriteOutcome>, Malformed> {
                 current: Some(Version(decoder.varint()?)),
             },
             other => return Err(Malformed::Tag(other)),
-        });
+        };
+        outcomes.push((slot, outcome));
     }
     Ok(outcomes)
 }

@@ -1,0 +1,348 @@
+//! `fulcrum keyspace scale` and `fulcrum move list`: change the number of groups, and show the progress.
+
+use super::dev::StopSignals;
+use super::keyspace;
+use crate::args::{KeyspaceScaleArgs, MoveCommand};
+use crate::context::{CommandResult, Context, note, print};
+use crate::exit::{CliError, Exit};
+use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, span};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, MoveInfo, ScaleInfo, ScaleReport};
+use fulcrum_common::config::duration;
+use fulcrum_types::RequestError;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const MOVE_LIST: &str = "fulcrum move list";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between two progress lines.
+const LINE_EVERY: Duration = Duration::from_secs(2);
+
+/// Starts or cancels a scale, and waits for its end.
+pub async fn scale(context: &Context, args: &KeyspaceScaleArgs) -> CommandResult {
+    let (name, began) = (&args.name, Instant::now());
+    let admin = context.client().await?.admin();
+    let (what, begun) = match args.groups {
+        Some(groups) => ("cannot scale", admin.scale_keyspace(name, groups).await),
+        None => ("cannot cancel the scale of", admin.cancel_scale(name).await),
+    };
+    let what = format!("{what} keyspace '{name}'");
+    let begun = begun.map_err(|error| CliError::change(&what, &error, MOVE_LIST))?;
+    let Some(scale) = begun.scaling.filter(|_| !args.no_wait) else {
+        return show(context, &begun, None, &not_awaited(&begun));
+    };
+    let mut stopping = StopSignals::listen()?;
+    if !context.json() {
+        note(&format!("keyspace '{name}': {}", heading(&scale)));
+    }
+    let ended = tokio::select! {
+        ended = wait_for_end(context, &admin, name, scale.id) => ended,
+        () = stopping.asked() => return Err(stopped_waiting(name)),
+    };
+    let (keyspace, report) = ended.map_err(|error| CliError::client(&what, &error))?;
+    let is_superseded = report.scale.id != scale.id;
+    if args
+        .groups
+        .is_some_and(|groups| groups != report.scale.to_groups || report.scale.cancelled)
+    {
+        let why = match is_superseded {
+            true => "this scale has ended, and another command has started a new one".to_owned(),
+            false => format!("another command has cancelled the scale; {}", totals(&report)),
+        };
+        let remedy = format!("see `fulcrum keyspace show {name}`");
+        return Err(CliError::new(Exit::Failed, "SCALE_CANCELLED", what, why).remedy(remedy));
+    }
+    show(
+        context,
+        &keyspace,
+        Some(&report),
+        &ended_text(&keyspace, &report, began.elapsed()),
+    )
+}
+
+fn show(context: &Context, keyspace: &KeyspaceInfo, report: Option<&ScaleReport>, text: &str) -> CommandResult {
+    match context.json() {
+        true => context.print_json(&json!({"keyspace": keyspace::as_json(keyspace), "scale": report.map(as_json)}))?,
+        false => print(&format!("{text}\n"))?,
+    }
+    Ok(Exit::Ok)
+}
+
+fn not_awaited(keyspace: &KeyspaceInfo) -> String {
+    let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
+    match &keyspace.scaling {
+        Some(scale) => format!("keyspace '{name}': {}; see `{MOVE_LIST}`", heading(scale)),
+        None => format!("keyspace '{name}' has {groups} and no scale in progress; nothing was changed"),
+    }
+}
+
+fn stopped_waiting(name: &str) -> CliError {
+    let what = format!("stopped waiting for keyspace '{name}'");
+    CliError::interrupted(what, "the scale continues in the cluster").remedy(format!(
+        "run `{MOVE_LIST}` to see the progress, or `fulcrum keyspace scale {name} --cancel` to cancel the scale"
+    ))
+}
+
+/// Polls until the scale `id` has ended. Ignores outages, because the scale continues without this client.
+async fn wait_for_end(
+    context: &Context,
+    admin: &Admin,
+    name: &str,
+    id: u64,
+) -> Result<(KeyspaceInfo, ScaleReport), Error> {
+    let mut printed = Instant::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let line = match poll(admin, name, id).await {
+            Ok(Some((Some(keyspace), report))) => return Ok((keyspace, report)),
+            Ok(Some((None, report))) => progress(&report),
+            Ok(None) => continue,
+            Err(error @ Error::Request(RequestError::UnknownKeyspace { .. })) => return Err(error),
+            Err(error) => format!("cannot read the progress: {error}; retrying"),
+        };
+        if printed.elapsed() >= LINE_EVERY && !context.json() {
+            printed = Instant::now();
+            note(&line);
+        }
+    }
+}
+
+/// Returns the report of the scale `id` or of a later one, and the keyspace if the scale `id` has ended. Returns `None`
+/// if the router does not know the scale yet.
+async fn poll(admin: &Admin, name: &str, id: u64) -> Result<Option<(Option<KeyspaceInfo>, ScaleReport)>, Error> {
+    let reports = admin.list_moves(Some(name)).await?;
+    let Some(report) = reports.into_iter().find(|report| report.scale.id >= id) else {
+        return Ok(None);
+    };
+    if report.scale.id == id && !report.moves.is_empty() {
+        return Ok(Some((None, report)));
+    }
+    let keyspace = Some(admin.show_keyspace(name).await?);
+    let has_ended = |keyspace: &KeyspaceInfo| keyspace.scaling.is_none_or(|scale| scale.id > id);
+    Ok(Some((keyspace.filter(has_ended), report)))
+}
+
+fn ended_text(keyspace: &KeyspaceInfo, report: &ScaleReport, took: Duration) -> String {
+    let (name, groups) = (&keyspace.name, number_of(keyspace.options.groups.into(), "group"));
+    let mut text = match report.scale.cancelled {
+        true => format!("cancelled the scale of keyspace '{name}'; it has {groups}"),
+        false => format!("scaled keyspace '{name}' to {groups} in {}", span(took)),
+    };
+    text += &format!("\n{}", totals(report));
+    if report.scale.cancelled && report.scale.slots_moved > 0 {
+        text +=
+            &format!("\nthe groups differ in size; run `fulcrum keyspace scale {name} --groups N` to even them out");
+    }
+    if !keyspace.retired.is_empty() {
+        let (retired, retention) = (
+            keyspace::names(&keyspace.retired),
+            keyspace.options.idempotency_retention,
+        );
+        text += &format!(
+            "\nretired, to be removed after {}: {retired}",
+            duration::format(retention)
+        );
+    }
+    text
+}
+
+/// Runs a `fulcrum move` subcommand.
+pub async fn moves(context: &Context, command: &MoveCommand) -> CommandResult {
+    let MoveCommand::List { keyspace } = command;
+    let reports = context.client().await?.admin().list_moves(keyspace.as_deref()).await;
+    let reports = reports.map_err(|error| CliError::client("cannot list the moves", &error))?;
+    match context.json() {
+        true => context.print_json(&reports.iter().map(as_json).collect())?,
+        false => print(&render(&reports, context.paint))?,
+    }
+    Ok(Exit::Ok)
+}
+
+fn render(reports: &[ScaleReport], paint: Paint) -> String {
+    let mut table = Table::new(&[
+        ("keyspace", Align::Left),
+        ("move", Align::Left),
+        ("from", Align::Left),
+        ("to", Align::Left),
+        ("slots", Align::Right),
+        ("driver", Align::Left),
+        ("state", Align::Left),
+    ]);
+    let mut summaries = String::new();
+    for report in reports {
+        for one in &report.moves {
+            table.row([
+                report.keyspace.clone(),
+                if one.id.0 == 0 {
+                    "-".to_owned()
+                } else {
+                    one.id.to_string()
+                },
+                one.from.to_string(),
+                one.to.to_string(),
+                format!("{}/{}", one.slots_moved, one.slots),
+                one.driver.map_or("-".to_owned(), |node| node.to_string()),
+                state(one),
+            ]);
+        }
+        summaries += &format!("\n{}\n  {}\n", summary(report), totals(report));
+    }
+    match table.is_empty() {
+        true => format!("no slots are moving\n{summaries}"),
+        false => table.render(paint) + &summaries,
+    }
+}
+
+/// Describes a scale in progress in a few words.
+pub(super) fn heading(scale: &ScaleInfo) -> String {
+    let verb = if scale.cancelled {
+        "cancelling the scale"
+    } else {
+        "scaling"
+    };
+    format!(
+        "{verb} {}, {} of {} slots moved",
+        direction(scale),
+        scale.slots_moved,
+        scale.slots
+    )
+}
+
+fn direction(scale: &ScaleInfo) -> String {
+    format!(
+        "from {} to {}",
+        scale.from_groups,
+        number_of(scale.to_groups.into(), "group")
+    )
+}
+
+/// Describes a scale in one line that names its keyspace.
+pub(super) fn summary(report: &ScaleReport) -> String {
+    let (name, direction) = (&report.keyspace, direction(&report.scale));
+    match (report.moves.is_empty(), report.scale.cancelled) {
+        (true, true) => format!("{name}: the last scale, {direction}, was cancelled"),
+        (true, false) => format!("{name}: the last scale, {direction}, is complete"),
+        (false, true) => format!("{name}: cancelling the scale {direction}: {}", progress(report)),
+        (false, false) => format!("{name}: scaling {direction}: {}", progress(report)),
+    }
+}
+
+fn progress(report: &ScaleReport) -> String {
+    let mut line = format!("{} % done", (report.done * 100.0).floor());
+    if let Some(left) = report.time_left {
+        line += &match left.as_secs() + 1 {
+            seconds @ ..120 => format!(", about {seconds} s left"),
+            seconds => format!(", about {} min left", seconds / 60),
+        };
+    }
+    if let Some(current) = report.moves.first() {
+        line += &format!("; {} to {}: {}", current.from, current.to, state(current));
+    }
+    line
+}
+
+fn state(one: &MoveInfo) -> String {
+    match (&one.waiting, one.rate_limit) {
+        (Some(reason), _) => format!("waiting: {reason}"),
+        (None, Some(limit)) => format!("{} at up to {}/s", one.phase, bytes(limit)),
+        (None, None) => one.phase.clone(),
+    }
+}
+
+fn totals(report: &ScaleReport) -> String {
+    let ScaleReport { scale, pauses, .. } = report;
+    let (keys, size) = (count(report.keys), bytes(report.bytes));
+    let mut text = format!(
+        "{} of {} slots moved, {keys} keys and {size} copied",
+        scale.slots_moved, scale.slots
+    );
+    if pauses.count > 0 {
+        let [p50, p99, max] = [pauses.p50, pauses.p99, pauses.max].map(latency);
+        text += &format!(
+            "; {}: p50 {p50}, p99 {p99}, max {max}",
+            number_of(pauses.count, "pause")
+        );
+    }
+    text
+}
+
+pub(super) fn scale_json(scale: &ScaleInfo) -> Value {
+    json!({
+        "from_groups": scale.from_groups,
+        "to_groups": scale.to_groups,
+        "slots": scale.slots,
+        "slots_moved": scale.slots_moved,
+        "cancelled": scale.cancelled,
+    })
+}
+
+pub(super) fn as_json(report: &ScaleReport) -> Value {
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let pauses = &report.pauses;
+    let moves = report.moves.iter().map(|one| {
+        json!({
+            "id": Some(one.id.0).filter(|id| *id != 0),
+            "from": one.from.0,
+            "to": one.to.0,
+            "slots": one.slots,
+            "slots_moved": one.slots_moved,
+            "phase": one.phase,
+            "driver": one.driver.map(|node| node.0),
+            "rate_limit_bytes": one.rate_limit,
+            "waiting": one.waiting,
+        })
+    });
+    let mut all = scale_json(&report.scale);
+    all["keyspace"] = json!(report.keyspace);
+    all["running"] = json!(!report.moves.is_empty());
+    all["done"] = json!(report.done);
+    all["time_left_ms"] = json!(report.time_left.map(|left| micros(left) / 1000));
+    all["keys"] = json!(report.keys);
+    all["bytes"] = json!(report.bytes);
+    all["pauses"] = json!({
+        "count": pauses.count,
+        "p50_us": micros(pauses.p50),
+        "p99_us": micros(pauses.p99),
+        "max_us": micros(pauses.max),
+    });
+    all["moves"] = moves.collect();
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{GroupId, MoveId, NodeId};
+
+    #[test]
+    fn the_list_shows_each_move_with_the_estimate_and_the_reason_for_waiting() {
+        let queued = MoveInfo {
+            from: GroupId(1),
+            to: GroupId(3),
+            slots: 256,
+            phase: "queued".into(),
+            ..MoveInfo::default()
+        };
+        let current = MoveInfo {
+            id: MoveId(4),
+            slots_moved: 32,
+            driver: Some(NodeId(2)),
+            waiting: Some("locks".into()),
+            ..queued.clone()
+        };
+        let report = ScaleReport {
+            keyspace: "a".into(),
+            moves: vec![current, queued],
+            done: 0.259,
+            time_left: Some(Duration::from_secs(200)),
+            ..ScaleReport::default()
+        };
+        let shown = render(&[report], Paint::plain());
+        let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(
+            shown.contains("a move-4 g1 g3 32/256 n2 waiting: locks a - g1 g3 0/256 - queued"),
+            "{shown}"
+        );
+        assert!(shown.contains("25 % done, about 3 min left; g1 to g3"), "{shown}");
+    }
+}

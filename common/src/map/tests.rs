@@ -1,0 +1,121 @@
+//! Tests of the cluster map.
+
+use super::*;
+use fulcrum_types::Mode;
+
+fn map(nodes: u64) -> ClusterMap {
+    let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+    for i in 1..=nodes {
+        assert!(map.set_node(
+            NodeId(i),
+            NodeInfo {
+                address: format!("127.0.0.1:{}", 7000 + i),
+                zone: None
+            }
+        ));
+    }
+    map
+}
+
+#[test]
+fn every_key_of_a_new_keyspace_has_a_group() {
+    let mut map = map(5);
+    let id = map.add_keyspace("users", KeyspaceOptions::default()).unwrap();
+    let keyspace = map.keyspace_by_name("users").unwrap();
+    assert_eq!(keyspace.id, id);
+    assert_eq!(map.groups_of(id).count(), 8);
+    for i in 0..1000 {
+        let key = format!("user{i}");
+        let group = map.group_of(id, key.as_bytes()).unwrap();
+        assert_eq!(map.replicas(group).len(), 3);
+        assert_eq!(map.keyspace_of(group).unwrap().id, id);
+        assert!(map.replicas(group).iter().all(|n| map.address(*n).is_some()));
+    }
+    assert_eq!(map.groups_on(NodeId(1)).count() + map.groups_on(NodeId(2)).count(), 10);
+    assert_eq!(map.group_of(KeyspaceId(9), b"k"), None);
+    assert_eq!(map.replicas(GroupId(999)), &[]);
+}
+
+#[test]
+fn ids_are_never_reused() {
+    let mut map = map(3);
+    let first = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
+    let (dropped, groups) = map.remove_keyspace("a").unwrap();
+    assert_eq!((dropped, groups.len()), (first, 8));
+    assert!(map.groups().is_empty() && map.keyspace_by_name("a").is_none());
+    let second = map.add_keyspace("a", KeyspaceOptions::of(Mode::Async, 2)).unwrap();
+    assert_ne!(first, second);
+    assert!(map.groups_of(second).all(|g| !groups.contains(&g)));
+}
+
+#[test]
+fn a_dropped_keyspace_keeps_its_groups_until_they_are_removed() {
+    let mut map = map(3);
+    let first = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
+    assert_eq!(map.begin_drop("a").unwrap(), first);
+    assert_eq!(
+        map.begin_drop("a").unwrap(),
+        first,
+        "a repeated drop must return the same id"
+    );
+    assert!(map.keyspace_by_name("a").is_none() && map.groups_of(first).count() == 8);
+    let refused = map.add_keyspace("a", KeyspaceOptions::default());
+    assert_eq!(
+        refused,
+        Err(MapError::Dropping("a".into())),
+        "the name must not be reused during the drop"
+    );
+
+    let forced = map.finish_drop(first, false);
+    let second = map.add_keyspace("a", KeyspaceOptions::default()).unwrap();
+    assert_eq!(map.begin_drop("a").unwrap(), second);
+    let drained = map.finish_drop(second, true);
+    let all = |groups: &[GroupId], test: &dyn Fn(GroupId) -> bool| groups.iter().all(|group| test(*group));
+    assert!(all(&forced, &|group| map.is_removed(group) && !map.is_drained(group)));
+    assert!(all(&drained, &|group| map.is_removed(group) && map.is_drained(group)));
+    assert_eq!(map.drained.len(), 1, "the ids must be stored as one range");
+    let never_created = GroupId(17);
+    assert!(!map.is_removed(never_created) && !map.is_drained(never_created));
+}
+
+#[test]
+fn errors_leave_the_map_unchanged() {
+    let mut map = map(2);
+    let before = map.clone();
+    let error = map.add_keyspace("a", KeyspaceOptions::default()).unwrap_err();
+    assert!(error.to_string().contains("replication_factor = 3"), "{error}");
+    assert!(matches!(
+        map.add_keyspace("A", KeyspaceOptions::of(Mode::Sync, 1)),
+        Err(MapError::Options(_))
+    ));
+    assert!(matches!(map.remove_keyspace("a"), Err(MapError::NoSuchKeyspace(_))));
+    assert_eq!(map, before);
+    map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+    assert!(matches!(
+        map.add_keyspace("a", KeyspaceOptions::of(Mode::Sync, 1)),
+        Err(MapError::Exists(_))
+    ));
+}
+
+#[test]
+fn slot_tables_survive_a_round_trip_as_ranges() {
+    let table = SlotTable::new(propose_slots(&[GroupId(1), GroupId(2)]).unwrap()).unwrap();
+    assert_eq!(SlotTable::from_ranges(&table.ranges()), Some(table.clone()));
+    assert_eq!(
+        table.slots_of(GroupId(1)).count() + table.slots_of(GroupId(2)).count(),
+        1024
+    );
+    let one = SlotTable::new(vec![GroupId(7); 1024]).unwrap();
+    assert_eq!(one.ranges(), [(0, 1024, GroupId(7))]);
+    for bad in [
+        vec![],
+        vec![(0, 1023, GroupId(1))],
+        vec![(0, 1000, GroupId(1)), (999, 24, GroupId(2))],
+    ] {
+        assert_eq!(SlotTable::from_ranges(&bad), None, "{bad:?}");
+    }
+    assert_eq!(
+        SlotTable::from_ranges(&[(0, 1024, GroupId(1)), (1024, u16::MAX, GroupId(2))]),
+        None
+    );
+}

@@ -1,0 +1,115 @@
+//! Limits the rate of a move by its effect on client writes: additive increase, multiplicative decrease.
+//!
+//! Rates are in bytes of `MovePage::cost` per second. A move runs without a limit while no client writes.
+
+use fulcrum_types::{GroupId, Mono};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const RATE_MAX: u64 = 1 << 30;
+/// The time that a group's latency report covers. The rate changes at most once in this time.
+pub(crate) const WINDOW: Duration = Duration::from_millis(250);
+/// The rate is halved when the latency exceeds this percentage of the latency before the move.
+const TOLERATED_PERCENT: u32 = 130;
+/// Under a limit, a page holds the work of 1/100 s, so that each page delays client requests only briefly.
+const PAGES_PER_SECOND: u64 = 100;
+/// At low rates, pages become rarer instead of smaller than this, because each page costs a commit.
+const PAGE_MIN: u32 = 40 * 1024;
+
+#[derive(Debug)]
+pub(crate) struct Throttle {
+    rate: u64,
+    /// The lowest rate. The rate rises by half of it after each [`WINDOW`] in which writes were not slowed down.
+    min_rate: u64,
+    adjusted_at: Mono,
+    /// The first latency that each group reported.
+    baseline: BTreeMap<GroupId, Duration>,
+    /// The last latency of each group whose node has client writes.
+    latest: BTreeMap<GroupId, Duration>,
+}
+
+impl Throttle {
+    pub(crate) fn new(min_rate: u64) -> Self {
+        let min_rate = min_rate.clamp(1, RATE_MAX);
+        Self {
+            rate: min_rate,
+            min_rate,
+            adjusted_at: Mono::default(),
+            baseline: BTreeMap::new(),
+            latest: BTreeMap::new(),
+        }
+    }
+
+    /// Records the write latency that a group has reported.
+    pub(crate) fn observe(&mut self, group: GroupId, latency: Option<Duration>) {
+        let Some(latency) = latency else {
+            self.latest.remove(&group);
+            return;
+        };
+        self.baseline.entry(group).or_insert(latency);
+        self.latest.insert(group, latency);
+    }
+
+    /// The current limit, or `None` while no client writes.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        (!self.latest.is_empty()).then_some(self.rate)
+    }
+
+    /// The cost that the next page may have. It is at most `most`.
+    pub(crate) fn budget(&self, most: u32) -> u32 {
+        let limited = self
+            .limit()
+            .and_then(|rate| u32::try_from(rate / PAGES_PER_SECOND).ok());
+        limited.map_or(most, |limited| limited.max(PAGE_MIN)).min(most)
+    }
+
+    /// Returns how long to wait after a page that had this cost and was begun at `began`.
+    pub(crate) fn pause_after(&mut self, now: Mono, began: Mono, cost: u32) -> Duration {
+        if self.limit().is_none() {
+            return Duration::ZERO;
+        }
+        self.adjust(now);
+        let allowed = Duration::from_micros(u64::from(cost) * 1_000_000 / self.rate);
+        allowed.saturating_sub(now.since(began))
+    }
+
+    fn adjust(&mut self, now: Mono) {
+        if now.since(self.adjusted_at) < WINDOW {
+            return;
+        }
+        self.adjusted_at = now;
+        let is_slowed = |(group, latency): (&GroupId, &Duration)| {
+            let baseline = self.baseline.get(group);
+            baseline.is_some_and(|baseline| *latency > baseline.saturating_mul(TOLERATED_PERCENT) / 100)
+        };
+        self.rate = match self.latest.iter().any(is_slowed) {
+            true => (self.rate / 2).max(self.min_rate),
+            false => (self.rate + self.min_rate / 2).min(RATE_MAX),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_rises_while_writes_stay_fast_and_halves_when_either_group_slows_down() {
+        let mut throttle = Throttle::new(4 << 20);
+        let mut now = Mono::default();
+        assert_eq!((throttle.limit(), throttle.budget(1 << 20)), (None, 1 << 20));
+        assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::ZERO);
+        let mut report = |source_us, destination_us| {
+            throttle.observe(GroupId(1), Some(Duration::from_micros(source_us)));
+            throttle.observe(GroupId(2), Some(Duration::from_micros(destination_us)));
+            now = now + WINDOW;
+            let pause = throttle.pause_after(now, now, 1 << 20);
+            (throttle.rate >> 20, pause.as_millis())
+        };
+        assert_eq!(report(1000, 4000), (6, 166));
+        assert_eq!(report(1300, 5200), (8, 125));
+        assert_eq!(report(900, 4000), (10, 100));
+        assert_eq!(report(1000, 5300), (5, 200));
+        assert_eq!(report(1400, 4000), (4, 250), "the rate has a minimum");
+    }
+}

@@ -1,0 +1,186 @@
+//! The coordinator's API for outcome lookups and for an operator's abort.
+
+use crate::contents::place;
+use crate::coordinator::{Coordinator, named, unfit};
+use crate::event::Wanted;
+use fulcrum_two_phase::Reply;
+use fulcrum_types::{
+    AbortCause, MoveId, OutcomeRequest, OutcomeResponse, Participant, RequestError, ResolveRequest, Slot,
+    TransactionId, TransactionOutcome,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time limit for looking up a transaction in all groups. This lookup runs before an operator's abort is recorded.
+const LOOK_BEFORE_RESOLVE: Duration = Duration::from_secs(2);
+
+impl Coordinator {
+    /// Looks up the outcome of a transaction. `verified` means that `first_written` was taken from the commit request
+    /// itself, so its group is certainly the home group.
+    ///
+    /// # Errors
+    /// The outcome could not be determined.
+    pub async fn outcome(
+        &self,
+        request: OutcomeRequest,
+        verified: bool,
+        until: Instant,
+    ) -> Result<OutcomeResponse, RequestError> {
+        let map = self.map();
+        let id = request.id;
+        self.check_not_of_the_future(id)?;
+        match (&request.first_written, request.settle) {
+            (Some(key), true) if !verified => self.settle(id, place(&map, key)?.0, until).await,
+            (Some(key), settle) => {
+                let (home, slot) = place(&map, key)?;
+                let cause = settle.then_some(AbortCause::Client);
+                match self.look_up_at(id, vec![home], Some(slot), cause, until).await {
+                    // The slot has moved to a prepared participant, which cannot decide. Find the old home group.
+                    Err(RequestError::Invalid { .. }) if settle => self.settle(id, home, until).await,
+                    result => result,
+                }
+            }
+            (None, settle) => {
+                let response = self.look_up_everywhere(id, until).await?;
+                match &response.outcome {
+                    // A participant has prepared the transaction, but there is no decision. The receipt identifies the
+                    // home group, which must record the abort.
+                    TransactionOutcome::Undecided if settle => {
+                        let home = self.participant(response.receipt.group)?;
+                        self.abort_at(id, home, AbortCause::Client, until).await
+                    }
+                    TransactionOutcome::NotSeen if settle => Err(RequestError::Invalid {
+                        reason: format!(
+                            "no group has seen transaction {id}, so its home group is unknown; nothing was changed; \
+                             to abort the transaction, set `first_written` to the first key that it writes, and set \
+                             `first_written_verified` to true"
+                        ),
+                    }),
+                    _ => Ok(response),
+                }
+            }
+        }
+    }
+
+    /// Aborts a transaction unless it is decided. `named` is the client's unverified guess at the home group. Only an
+    /// abort record in the real home group prevents a commit, so this function first queries all groups to find the
+    /// home group. If no group has seen the transaction, nothing is aborted and the result is `NotSeen`: a commit can
+    /// still arrive. Once such a transaction is 30 s old, groups reject it and the result is `Expired`.
+    async fn settle(
+        &self,
+        id: TransactionId,
+        named: Participant,
+        until: Instant,
+    ) -> Result<OutcomeResponse, RequestError> {
+        let response = self.look_up_everywhere(id, until).await?;
+        if response.outcome != TransactionOutcome::Undecided {
+            return Ok(response);
+        }
+        let home = self.participant(response.receipt.group)?;
+        // The client's write right was checked only for the keyspace of the key that it named, so do not abort in
+        // another keyspace.
+        if home.keyspace != named.keyspace {
+            let reason = format!(
+                "`first_written` names the wrong keyspace; {id} is undecided and was not aborted; specify the \
+                 first key that the transaction writes"
+            );
+            return Err(RequestError::Invalid { reason });
+        }
+        self.abort_at(id, home, AbortCause::Client, until).await
+    }
+
+    /// Aborts an undecided transaction on an operator's command.
+    /// If the home group was removed, the command can also commit the transaction.
+    ///
+    /// # Errors
+    /// The command is invalid, or the outcome could not be determined.
+    pub async fn resolve(&self, request: ResolveRequest, until: Instant) -> Result<OutcomeResponse, RequestError> {
+        let id = request.id;
+        self.check_not_of_the_future(id)?;
+        if self.map().is_removed(request.home) {
+            return self.end_without_home(request, until).await;
+        }
+        if request.commit {
+            let reason = format!(
+                "the home group of {id} still exists, so only that group can commit the transaction; nothing was \
+                 changed; --abort aborts the transaction unless it is already committed"
+            );
+            return Err(RequestError::Invalid { reason });
+        }
+        let mut home = self.participant(request.home)?;
+        // Search all groups for the home group, because the operator may have named the wrong group. The search has its
+        // own timeout, so that a group without a primary cannot block the abort.
+        let soon = until.min(Instant::now() + LOOK_BEFORE_RESOLVE);
+        if let Ok(response) = self.look_up_everywhere(id, soon).await {
+            match response.outcome {
+                TransactionOutcome::Undecided => home = self.participant(response.receipt.group)?,
+                // No participant has prepared, so another owner of the home slot could commit despite an abort here.
+                TransactionOutcome::NotSeen if self.has_moved_slots(home) => return Ok(response),
+                TransactionOutcome::NotSeen | TransactionOutcome::Expired => {}
+                TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(_) => return Ok(response),
+            }
+        }
+        self.abort_at(id, home, AbortCause::Operator, until).await
+    }
+
+    /// Returns whether a group takes part in a slot move, or did so earlier.
+    fn has_moved_slots(&self, at: Participant) -> bool {
+        self.map().keyspace(at.keyspace).is_some_and(|keyspace| {
+            keyspace.scaling.current.is_some() || keyspace.scaling.last_move(at.group) != MoveId::ZERO
+        })
+    }
+
+    /// Looks up a transaction in all groups. Starts again if a scale removes one of them meanwhile.
+    async fn look_up_everywhere(&self, id: TransactionId, until: Instant) -> Result<OutcomeResponse, RequestError> {
+        let mut map = self.map();
+        loop {
+            let all = map.transactional_groups().collect();
+            match self.look_up_at(id, all, None, None, until).await {
+                Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Aborts a transaction unless it is decided. `home` must come from a prepared participant, not from a key.
+    async fn abort_at(
+        &self,
+        id: TransactionId,
+        home: Participant,
+        cause: AbortCause,
+        until: Instant,
+    ) -> Result<OutcomeResponse, RequestError> {
+        self.look_up_at(id, vec![home], None, Some(cause), until).await
+    }
+
+    async fn look_up_at(
+        &self,
+        id: TransactionId,
+        places: Vec<Participant>,
+        home_slot: Option<Slot>,
+        settle: Option<AbortCause>,
+        until: Instant,
+    ) -> Result<OutcomeResponse, RequestError> {
+        if places.is_empty() {
+            let reason =
+                "no keyspace of this cluster supports transactions; create a sync, raft or paxos keyspace".into();
+            return Err(RequestError::Invalid { reason });
+        }
+        let wanted = Wanted::LookUp {
+            id,
+            places,
+            home_slot,
+            settle,
+        };
+        match self.ask(wanted, 0, until, None).await {
+            Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse {
+                outcome: state.into(),
+                receipt,
+            }),
+            Ok(other) => Err(unfit(&other)),
+            Err(error) if settle.is_some() => Err(named(id, error)),
+            // Without `settle`, the lookup is read-only, so its error must not report an unknown outcome.
+            Err(error) => Err(error.of_read()),
+        }
+    }
+}

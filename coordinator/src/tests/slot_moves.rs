@@ -1,0 +1,118 @@
+//! Tests of requests that meet a moved slot.
+
+use super::*;
+use fulcrum_common::map::ScaleRequest;
+use fulcrum_common::routing::has_moved;
+
+/// Fake groups that serve only their keys in `newest`. The first call installs that map at the coordinator.
+struct MovedGroups {
+    newest: Arc<ClusterMap>,
+    table: Arc<RoutingTable>,
+    /// If set, an earlier request has committed every transaction with these parts.
+    committed: Option<Vec<CommittedPart>>,
+}
+
+#[async_trait]
+impl GroupClient for MovedGroups {
+    async fn ask(&self, to: Participant, operation: Operation, _: Duration) -> Result<Answered, RequestError> {
+        self.table.set_map(self.newest.clone());
+        if has_moved(&self.newest, to, &operation) {
+            let map_version = self.newest.version();
+            return Err(RequestError::WrongGroup { map_version });
+        }
+        let Operation::Transaction(step) = operation else {
+            panic!("not a transaction operation: {operation:?}")
+        };
+        let answer = match (&step, self.committed.clone()) {
+            (TransactionOperation::Prepare(prepare), Some(parts)) => {
+                let fingerprint = prepare.fingerprint;
+                TransactionAnswer::Vote(Vote::Decided(Decision::Committed { fingerprint, parts }))
+            }
+            _ => answer(to, &step),
+        };
+        Ok(Answered {
+            answer: Answer::Transaction(answer),
+            receipt: receipt(to.group, 1),
+        })
+    }
+}
+
+fn start(known: ClusterMap, newest: ClusterMap, committed: Option<Vec<CommittedPart>>) -> Coordinator {
+    let table = Arc::new(RoutingTable::new(Arc::new(known)));
+    let groups = Arc::new(MovedGroups {
+        newest: Arc::new(newest),
+        table: table.clone(),
+        committed,
+    });
+    let metrics = Metrics::new(&Registry::new()).unwrap();
+    Coordinator::start(groups, table, Arc::new(SystemClock), Bounds::default(), metrics)
+}
+
+/// An earlier version of [`map`], in which the keyspace has fewer groups.
+fn earlier_map(groups: u32) -> ClusterMap {
+    let mut map = ClusterMap::new(ClusterId::random());
+    map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+    let options = KeyspaceOptions {
+        groups,
+        ..KeyspaceOptions::of(Mode::Sync, 1)
+    };
+    map.add_keyspace("orders", options).unwrap();
+    map.with_version(MapVersion(2))
+}
+
+fn late() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
+fn planned_versions() -> Vec<Version> {
+    let orders = map().keyspace_by_name("orders").unwrap().clone();
+    NAMES.map(|name| version(orders.group_of(name.as_bytes()))).to_vec()
+}
+
+async fn versions(coordinator: &Coordinator) -> Vec<Version> {
+    match coordinator.commit(write_of(&NAMES), late()).await.unwrap().outcome {
+        CommitOutcome::Committed { versions, .. } => versions,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_one_group_commit_is_planned_again_and_can_then_span_groups() {
+    assert_eq!(versions(&start(earlier_map(1), map(), None)).await, planned_versions());
+}
+
+#[tokio::test]
+async fn a_read_follows_its_keys() {
+    let read = TransactionRead {
+        id: attempt(1),
+        keys: NAMES.map(|name| named(key(name))).to_vec(),
+        consistent: true,
+        session: SessionToken::default(),
+    };
+    let values = start(earlier_map(1), map(), None).read(read, late()).await.unwrap();
+    assert_eq!(values.observed.len(), NAMES.len());
+    assert!(values.receipts.len() > 1);
+}
+
+#[tokio::test]
+async fn a_repeated_commit_reports_only_versions_that_it_can_know() {
+    let orders = map().keyspace_by_name("orders").unwrap().id;
+    let part = |at: Participant| CommittedPart::new(at, version(at.group));
+    let parts: Vec<_> = map().participants_of(orders).map(part).collect();
+    assert_eq!(
+        versions(&start(map(), map(), Some(parts.clone()))).await,
+        planned_versions()
+    );
+
+    let mut moving = map();
+    let request = ScaleRequest {
+        groups: 5,
+        ..ScaleRequest::default()
+    };
+    moving.begin_scale(orders, &request).unwrap();
+    assert_eq!(versions(&start(moving.clone(), moving.clone(), Some(parts))).await, []);
+
+    let removed = part(Participant::new(orders, GroupId(99)));
+    let coordinator = start(moving.clone(), moving, Some(vec![removed]));
+    assert_eq!(versions(&coordinator).await, [removed.version; NAMES.len()]);
+}

@@ -1,0 +1,255 @@
+//! Starts and cancels scales, and reports their progress from the cluster map and the reports of the shard-nodes.
+
+use super::{AdminService, invalid, late, store_error};
+use fulcrum_common::keyspace::{PlannedMove, Scale};
+use fulcrum_common::routing::RoutingView;
+use fulcrum_common::wire::v1::list_moves_response::{Move, Pauses, Report};
+use fulcrum_common::wire::{internal, map, v1};
+use fulcrum_common::{Keyspace, MapError};
+use fulcrum_types::{GroupId, NodeId, SlotMove, Traffic};
+use futures::future::join_all;
+use internal::node_status_response::Replica;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Status;
+
+/// Time limit for a node's report. A scale works without it, so a node that is away must not use up the deadline.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Estimated shares of the copy and of the batches in the time of a move. The rest is for deleting the old keys.
+const COPY_SHARE: f64 = 0.6;
+const SWITCH_SHARE: f64 = 0.2;
+
+type Answers = BTreeMap<NodeId, Result<internal::NodeStatusResponse, String>>;
+
+impl AdminService {
+    pub(super) async fn scale(
+        &self,
+        request: &v1::ScaleKeyspaceRequest,
+        until: Instant,
+    ) -> Result<v1::Keyspace, Status> {
+        let v1::ScaleKeyspaceRequest { name, groups, cancel } = request;
+        if *cancel && *groups != 0 {
+            return Err(invalid("`cancel` and `groups` exclude each other; nothing was changed"));
+        }
+        let change = async {
+            if *cancel {
+                return self.store.cancel_scale(name).await;
+            }
+            let (traffic, now_ms) = (self.traffic_of(name).await, self.clock.now().wall_ms);
+            self.store.begin_scale(name, *groups, traffic, now_ms).await
+        };
+        let changed = timeout_at(until, change).await;
+        let changed = changed.map_err(|_| late())?.map_err(store_error)?;
+        self.wait_for_map(changed.version(), until).await;
+        let keyspace = changed.keyspace_by_name(name);
+        let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
+        Ok(map::keyspace_to_wire(keyspace, changed.active_groups_of(keyspace.id)))
+    }
+
+    /// Asks the nodes that hold groups of these keyspaces for their status.
+    async fn ask_nodes(&self, view: &RoutingView, keyspaces: &[&Keyspace]) -> Answers {
+        let groups = keyspaces.iter().flat_map(|keyspace| view.map.groups_of(keyspace.id));
+        let nodes: BTreeSet<NodeId> = groups.flat_map(|group| view.map.replicas(group)).copied().collect();
+        let asked = nodes.into_iter().map(|node| async move {
+            let answer = timeout(REPORT_TIMEOUT, self.node_status(view, node)).await;
+            (node, answer.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
+        });
+        join_all(asked).await.into_iter().collect()
+    }
+
+    /// Returns the traffic of a keyspace, with the hot slots of each of its groups.
+    async fn traffic_of(&self, name: &str) -> Traffic {
+        let mut all = Traffic::default();
+        let Ok((view, keyspace)) = self.keyspace(name) else {
+            return all;
+        };
+        let answers = self.ask_nodes(&view, &[&keyspace]).await;
+        for group in view.map.groups_of(keyspace.id) {
+            let reported = replicas_of(&answers, group).filter_map(|replica| replica.traffic.as_ref());
+            let traffic = Traffic::sum(&reported.map(Traffic::from).collect::<Vec<_>>());
+            all.total = all.total + traffic.total;
+            all.hot_slots.extend(traffic.hot_slots);
+        }
+        all
+    }
+
+    /// Reports the last scale of each keyspace whose name is `wanted`.
+    pub(super) async fn scales(&self, wanted: impl Fn(&str) -> bool) -> Vec<Report> {
+        let view = self.dispatch.table.view();
+        let keyspaces = view.map.keyspaces().values().map(AsRef::as_ref);
+        let is_listed = |keyspace: &&Keyspace| keyspace.scaling.scale.is_some() && wanted(&keyspace.name);
+        let keyspaces: Vec<&Keyspace> = keyspaces.filter(is_listed).collect();
+        let answers = self.ask_nodes(&view, &keyspaces).await;
+        let now_ms = self.clock.now().wall_ms;
+        let reports = keyspaces
+            .iter()
+            .map(|keyspace| report(&view, keyspace, &answers, now_ms));
+        reports.flatten().collect()
+    }
+}
+
+/// Reports the scales in progress.
+pub(crate) fn running_scales(view: &RoutingView, answers: &Answers, now_ms: u64) -> Vec<Report> {
+    let scaling = view
+        .map
+        .keyspaces()
+        .values()
+        .filter(|one| one.scaling.current.is_some());
+    scaling
+        .filter_map(|keyspace| report(view, keyspace, answers, now_ms))
+        .collect()
+}
+
+fn replicas_of(answers: &Answers, group: GroupId) -> impl Iterator<Item = &Replica> {
+    let replicas = answers.values().flatten().flat_map(|status| &status.replicas);
+    replicas.filter(move |replica| replica.group == group.0)
+}
+
+/// Reports the last scale of a keyspace. `None` if it has none or was dropped.
+fn report(view: &RoutingView, keyspace: &Keyspace, answers: &Answers, now_ms: u64) -> Option<Report> {
+    let scale = keyspace.scaling.scale.as_ref().filter(|_| !keyspace.dropping)?;
+    let shares = answers.values().flatten().flat_map(|status| &status.scales);
+    let shares = shares.filter(|share| (share.keyspace, share.first_move) == (keyspace.id.0, scale.first_move.0));
+    let mut report = Report {
+        keyspace: keyspace.name.clone(),
+        scale: Some(scale.into()),
+        moves: scale.moves.iter().map(queued).collect(),
+        done: 1.0,
+        time_left_ms: None,
+        keys: shares.clone().map(|share| share.keys).sum(),
+        bytes: shares.clone().map(|share| share.bytes).sum(),
+        pauses: Some(pauses(shares.flat_map(|share| &share.pauses_us).copied().collect())),
+    };
+    if let (Some(record), Some(current)) = (&keyspace.scaling.current, report.moves.first_mut()) {
+        let copied = describe_current(current, record, view, keyspace, answers);
+        report.done = share_done(scale, current, copied);
+        if report.done >= 0.01 && current.waiting.is_empty() && !scale.cancelled {
+            let elapsed_ms = now_ms.saturating_sub(scale.started_ms) as f64;
+            report.time_left_ms = Some((elapsed_ms * (1.0 - report.done) / report.done) as u64);
+        }
+    }
+    Some(report)
+}
+
+fn queued(planned: &PlannedMove) -> Move {
+    Move {
+        from: planned.from.0,
+        to: planned.to.0,
+        slots: planned.slots.len() as u32,
+        phase: "queued".to_owned(),
+        ..Move::default()
+    }
+}
+
+/// Adds the state of the move in progress to `line`. Returns the share of the source's keys that the copy has read.
+fn describe_current(
+    line: &mut Move,
+    record: &SlotMove,
+    view: &RoutingView,
+    keyspace: &Keyspace,
+    answers: &Answers,
+) -> f64 {
+    line.id = record.id.0;
+    line.slots_moved = line.slots.saturating_sub(record.remaining.len() as u32);
+    "starting".clone_into(&mut line.phase);
+    let primary = view.primary(record.from).map(|primary| primary.node);
+    let Some((node, Ok(status))) = primary.and_then(|node| answers.get_key_value(&node)) else {
+        line.waiting = format!("the source {} has no primary that responds", record.from);
+        return 0.0;
+    };
+    let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);
+    let driver = share.and_then(|share| share.driver.as_ref());
+    let Some(driver) = driver.filter(|driver| driver.move_id == record.id.0) else {
+        return 0.0;
+    };
+    line.driver = node.0;
+    line.phase.clone_from(&driver.phase);
+    line.rate_limit = driver.rate_limit;
+    line.waiting.clone_from(&driver.waiting);
+    let keys = replicas_of(answers, record.from).map(|replica| replica.keys).max();
+    (driver.examined as f64 / keys.unwrap_or(0).max(1) as f64).min(1.0)
+}
+
+/// Estimates the share of a scale's work that is done. Each move counts in proportion to its slots.
+fn share_done(scale: &Scale, current: &Move, copied: f64) -> f64 {
+    let copied = if current.slots_moved > 0 { 1.0 } else { copied };
+    let of_earlier_moves = f64::from(scale.slots_moved.saturating_sub(current.slots_moved));
+    let of_current = COPY_SHARE * copied * f64::from(current.slots) + SWITCH_SHARE * f64::from(current.slots_moved);
+    (of_earlier_moves + of_current) / f64::from(scale.slots.max(1))
+}
+
+fn pauses(mut micros: Vec<u64>) -> Pauses {
+    micros.sort_unstable();
+    let percentile = |percent: usize| {
+        let rank = (micros.len() * percent).div_ceil(100);
+        micros.get(rank.saturating_sub(1)).copied().unwrap_or(0)
+    };
+    Pauses {
+        count: micros.len() as u64,
+        p50_us: percentile(50),
+        p99_us: percentile(99),
+        max_us: percentile(100),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_common::map::ScaleRequest;
+    use fulcrum_common::routing::Primary;
+    use fulcrum_common::{ClusterId, ClusterMap, KeyspaceOptions, NodeInfo};
+    use fulcrum_types::{Epoch, Mode};
+    use internal::node_status_response as node;
+    use std::sync::Arc;
+
+    #[test]
+    fn a_report_merges_the_nodes_and_estimates_the_time_from_the_copy() {
+        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+        map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+        let mut options = KeyspaceOptions::of(Mode::Sync, 1);
+        options.groups = 1;
+        let id = map.add_keyspace("a", options).unwrap();
+        let request = ScaleRequest {
+            groups: 2,
+            ..ScaleRequest::default()
+        };
+        map.begin_scale(id, &request).unwrap();
+        let (node, epoch) = (NodeId(1), Epoch(1));
+        let view = RoutingView::with_primaries(Arc::new(map), [(GroupId(1), Primary { node, epoch })]);
+        let status = |first_move, pauses_us: &[u64]| internal::NodeStatusResponse {
+            replicas: vec![Replica {
+                group: 1,
+                keys: 1000,
+                ..Replica::default()
+            }],
+            scales: vec![node::Scale {
+                keyspace: id.0,
+                first_move,
+                keys: 250,
+                bytes: 9,
+                pauses_us: pauses_us.to_vec(),
+                driver: Some(node::Driver {
+                    move_id: 1,
+                    examined: 500,
+                    ..node::Driver::default()
+                }),
+            }],
+            ..Default::default()
+        };
+        let reports = [status(1, &[30, 10]), status(1, &[20]), status(7, &[99])];
+        let mut answers: Answers = (1..).map(NodeId).zip(reports.map(Ok)).collect();
+        let keyspace = view.map.keyspace(id).unwrap();
+
+        let shown = report(&view, keyspace, &answers, 3000).unwrap();
+        let Pauses {
+            count, p50_us, max_us, ..
+        } = shown.pauses.unwrap();
+        assert_eq!((shown.keys, count, p50_us, max_us), (500, 3, 20, 30));
+        assert!(shown.time_left_ms.unwrap().abs_diff(7000) <= 1, "{shown:?}");
+
+        answers.insert(node, Err("refused".into()));
+        let shown = report(&view, keyspace, &answers, 3000).unwrap();
+        assert!(shown.moves[0].waiting.contains("g1 has no primary") && shown.time_left_ms.is_none());
+    }
+}

@@ -1,0 +1,216 @@
+//! Tests of requests that end, or change their group, without a shard-node.
+
+use super::*;
+use crate::requests;
+use fulcrum_common::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_common::map::{ClusterId, ClusterMap};
+use fulcrum_common::{KeyspaceOptions, NodeInfo, SystemClock};
+use fulcrum_types::{Condition, Level, LogPosition, MapVersion, Mutation, WriteOp};
+
+pub(crate) fn dispatch(in_flight_max: u32) -> (Arc<Dispatch>, Arc<Keyspace>) {
+    let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+    let address = "127.0.0.1:1".into();
+    map.set_node(NodeId(1), NodeInfo { address, zone: None });
+    map.add_keyspace("k", KeyspaceOptions::of(Mode::Sync, 1)).unwrap();
+    let keyspace = map.keyspace_by_name("k").unwrap().clone();
+    let metrics = Metrics::new(&fulcrum_common::metrics::Metrics::default()).unwrap();
+    let table = Arc::new(RoutingTable::new(Arc::new(map.with_version(MapVersion(1)))));
+    let key_issuer = KeyIssuer::new(Arc::new(SystemClock));
+    (
+        Arc::new(Dispatch::new(
+            table,
+            Backends::default(),
+            key_issuer,
+            metrics,
+            in_flight_max,
+        )),
+        keyspace,
+    )
+}
+
+fn write(ops: Vec<WriteOp>) -> Operation {
+    Operation::Write(vec![WriteRequest::new(None, ops)])
+}
+
+fn put(key: usize, value: usize) -> WriteOp {
+    WriteOp::new(vec![b'k'; key], Mutation::put(vec![0; value]))
+}
+
+/// Submits a write after its deadline, and returns the error.
+fn ended(dispatch: &Arc<Dispatch>, keyspace: &Arc<Keyspace>, in_doubt: bool) -> RequestError {
+    let request = requests::write(
+        keyspace.clone(),
+        keyspace.group_of(b"k"),
+        write(vec![put(1, 1)]),
+        Instant::now(),
+    );
+    ended_at_once(dispatch, RoutedRequest { in_doubt, ..request })
+}
+
+/// Returns the error of a request that fails before it is sent.
+fn ended_at_once(dispatch: &Arc<Dispatch>, request: RoutedRequest) -> RequestError {
+    let now = Instant::now();
+    let reported = Arc::new(Mutex::new(None));
+    let sink = reported.clone();
+    dispatch.submit(&dispatch.table.view(), now, request, move |_, result| {
+        *sink.lock().unwrap() = Some(result);
+    });
+    let result = reported.lock().unwrap().take();
+    result.unwrap().err().unwrap()
+}
+
+#[test]
+fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
+    let (dispatch, keyspace) = dispatch(9);
+    let later = Instant::now() + Duration::from_secs(60);
+    let condition = Condition::ValueIs(vec![0; MAX_VALUE_BYTES + 1].into());
+    let expecting = WriteOp { condition, ..put(1, 1) };
+    let write_request = |op| WriteRequest::new(None, vec![op]);
+    let reading = |keys| Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys)));
+    let too_many_bytes = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 1;
+    for (operation, limit) in [
+        (write(vec![put(1, MAX_VALUE_BYTES + 1)]), MAX_VALUE_BYTES),
+        (write(vec![expecting]), MAX_VALUE_BYTES),
+        (write(vec![put(MAX_KEY_BYTES + 1, 1)]), MAX_KEY_BYTES),
+        (write(vec![put(0, 1)]), MAX_KEY_BYTES),
+        (write(vec![put(1, 1); MAX_BATCH_OPS + 1]), MAX_BATCH_OPS),
+        (write(vec![put(1, MAX_VALUE_BYTES); too_many_bytes]), MAX_BATCH_BYTES),
+        (
+            Operation::Write(vec![
+                write_request(put(1, 1)),
+                write_request(put(1, MAX_VALUE_BYTES + 1)),
+            ]),
+            MAX_VALUE_BYTES,
+        ),
+        (reading(vec![vec![b'k'; MAX_KEY_BYTES + 1].into()]), MAX_KEY_BYTES),
+    ] {
+        let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
+        let error = ended_at_once(&dispatch, request);
+        let named = matches!(&error, RequestError::Invalid { reason } if reason.contains(&limit.to_string()));
+        assert!(named, "{error:?}");
+        assert_eq!(dispatch.metrics.in_flight.get(), 0);
+    }
+}
+
+#[test]
+fn a_write_that_a_coalesced_request_may_have_applied_ends_as_unknown() {
+    for (in_flight_max, alone) in [(0, RequestError::Overloaded), (9, RequestError::DeadlineExceeded)] {
+        let (dispatch, keyspace) = dispatch(in_flight_max);
+        assert_eq!(ended(&dispatch, &keyspace, false), alone);
+        let doubtful = ended(&dispatch, &keyspace, true);
+        assert!(matches!(doubtful, RequestError::Unknown { .. }), "{doubtful:?}");
+        assert_eq!(dispatch.metrics.in_flight.get(), 0);
+    }
+}
+
+#[test]
+fn a_level_that_a_change_of_the_mode_made_illegal_can_be_retried() {
+    let (_, keyspace) = dispatch(9);
+    let group = keyspace.group_of(b"k");
+    let request = requests::write(keyspace, group, Operation::Write(Vec::new()), Instant::now());
+    let level = Level::Linearizable;
+    let explained = |mode| {
+        request
+            .retryable_after_mode_change(RequestError::IllegalLevel { level, mode })
+            .code()
+    };
+    assert_eq!(explained(Mode::Async), "CANNOT_SERVE");
+    assert_eq!(explained(Mode::Sync), "ILLEGAL_LEVEL");
+}
+
+#[test]
+fn a_write_is_in_doubt_after_its_response_was_lost() {
+    let (dispatch, keyspace) = dispatch(9);
+    for lost in [false, true] {
+        let group = keyspace.group_of(b"k");
+        let request = requests::write(keyspace.clone(), group, Operation::Write(Vec::new()), Instant::now());
+        let reason = "reset".into();
+        let failure = match lost {
+            true => AttemptError::Lost(reason),
+            false => AttemptError::NotSent(reason),
+        };
+        let mut attempts = Attempts::new(group, request.kind, 0);
+        attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
+        let submitted = ClientRequest {
+            in_flight: dispatch.admit(1).unwrap(),
+            request,
+            span: Span::none(),
+            _key_guard: None,
+            earlier_time: Duration::ZERO,
+            earlier_attempts: 0,
+            done: move |request: RoutedRequest, _| assert_eq!(request.in_doubt, lost),
+        };
+        let error = attempts.out_of_time();
+        submitted.complete(Err(error), &attempts, NodeId(1), Duration::ZERO);
+    }
+}
+
+/// Returns a group of the keyspace that does not own `key`.
+pub(crate) fn earlier_owner(keyspace: &Keyspace, key: &[u8]) -> GroupId {
+    let mut groups = keyspace.slots.ranges().into_iter().map(|(_, _, group)| group);
+    groups.find(|group| *group != keyspace.group_of(key)).unwrap()
+}
+
+#[tokio::test]
+async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessions_position() {
+    let (dispatch, keyspace) = dispatch(9);
+    let (old, new) = (earlier_owner(&keyspace, b"k"), keyspace.group_of(b"k"));
+    let mut session = SessionToken::default();
+    session.observe(old, LogPosition::new(1, 5));
+    session.observe(new, LogPosition::new(2, 7));
+    let key = dispatch.key_issuer.next().key;
+    let operation = |group| {
+        Operation::Write(vec![WriteRequest {
+            seen: Some(session.groups[&group]),
+            ..WriteRequest::new(Some(key), vec![put(1, 1)])
+        }])
+    };
+    let request = RoutedRequest {
+        session: Some(session.clone()),
+        ..requests::write(keyspace, old, operation(old), Instant::now())
+    };
+    let view = dispatch.table.view();
+    let mut attempts = dispatch.attempts(&request);
+    attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
+    let (sender, ended) = oneshot::channel();
+    let submitted = ClientRequest {
+        in_flight: dispatch.admit(1).unwrap(),
+        request,
+        span: Span::none(),
+        _key_guard: None,
+        earlier_time: Duration::ZERO,
+        earlier_attempts: 0,
+        done: move |request: RoutedRequest, result| drop(sender.send((request, result))),
+    };
+    let map_version = view.map.version();
+    submitted.complete(
+        Err(RequestError::WrongGroup { map_version }),
+        &attempts,
+        NodeId(1),
+        Duration::ZERO,
+    );
+    let (request, result) = ended.await.unwrap();
+    assert_eq!((request.group, request.operation), (new, operation(new)));
+    assert!(matches!(result, Err(RequestError::Unknown { .. })), "{result:?}");
+    assert_eq!(dispatch.metrics.in_flight.get(), 0);
+}
+
+#[test]
+fn a_session_read_needs_the_primary_of_a_new_owner_that_the_session_has_not_seen() {
+    let (dispatch, keyspace) = dispatch(9);
+    let old = earlier_owner(&keyspace, b"k");
+    let mut session = SessionToken::default();
+    session.observe(old, LogPosition::new(1, 5));
+    let read = ReadRequest::new(Level::Session, Query::get(vec!["k".into()]));
+    let seen = session.groups.get(&old).copied();
+    let operation = Operation::Read(ReadRequest { seen, ..read.clone() });
+    let mut request = RoutedRequest {
+        kind: RequestKind::Read(Level::Session),
+        session: Some(session),
+        ..requests::write(keyspace, old, operation, Instant::now())
+    };
+    assert!(request.follow_slot(&dispatch.table.view()));
+    assert_eq!(request.kind, RequestKind::ReadAtPrimary(Level::Session));
+    assert_eq!(request.operation, Operation::Read(read));
+    assert!(!request.follow_slot(&dispatch.table.view()));
+}

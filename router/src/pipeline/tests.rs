@@ -1,0 +1,91 @@
+//! Tests of deadlines and shutdown, with operations that reach no shard-node.
+
+use super::*;
+use crate::dispatch::tests::dispatch;
+use crate::watch::WatchLimiter;
+use fulcrum_common::SystemClock;
+use fulcrum_common::lifecycle::Lifecycle;
+use fulcrum_common::routing::ClusterClock;
+
+fn service() -> KvService {
+    let dispatch = dispatch(9).0;
+    KvService {
+        watches: WatchLimiter::new(dispatch.metrics.clone(), 1),
+        dispatch,
+        clock: ClusterClock::new(Arc::new(SystemClock)),
+        default_deadline: Duration::from_secs(5),
+        lifecycle: Lifecycle::of("router"),
+    }
+}
+
+/// Returns a get that waits forever: its session requires a map version that never arrives. The get has the longest
+/// deadline that can be encoded.
+fn get_that_waits_forever() -> v1::PipelineOp {
+    let session = v1::SessionToken {
+        map_version: u64::MAX,
+        ..Default::default()
+    };
+    let options = v1::ReadOptions {
+        session: Some(session),
+        ..Default::default()
+    };
+    let get = v1::GetRequest {
+        keyspace: "k".into(),
+        key: "a".into(),
+        options: Some(options),
+    };
+    v1::PipelineOp {
+        id: 1,
+        op: Some(Op::Get(get)),
+        deadline_ms: u32::MAX,
+        ..Default::default()
+    }
+}
+
+fn take_in(service: &KvService, outbox: &Arc<Outbox>) {
+    let view = service.dispatch.table.view();
+    service.pipelined(
+        &view,
+        Instant::now(),
+        get_that_waits_forever(),
+        &mut Coalescer::default(),
+        outbox,
+    );
+}
+
+#[test]
+fn close_deadlines_become_equal_and_lose_little_time() {
+    assert_eq!(coarse(4_993), coarse(5_000));
+    for ms in (1..70_000).chain([u32::MAX]) {
+        assert!(coarse(ms) <= ms && ms - coarse(ms) <= ms / 32, "{ms} ms");
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_router_rejects_new_operations_as_not_applied() {
+    let (service, outbox) = (service(), Arc::new(Outbox::new()));
+    let batch = [get_that_waits_forever()].into_iter().collect();
+    assert_eq!(service.take_in(&Caller::anyone(), batch, &outbox, true), Ok(1));
+    let answer = outbox.take().0.remove(0).encoded_answers().next().unwrap().unwrap();
+    assert_eq!(status::error_from_wire(*answer.error.unwrap()).code(), "STOPPED");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operation_waits_at_most_a_minute_even_with_a_longer_deadline() {
+    let (service, outbox) = (service(), Arc::new(Outbox::new()));
+    take_in(&service, &outbox);
+    let answered = tokio::time::timeout(Duration::from_secs(61), outbox.filled.notified());
+    answered.await.expect("the operation must fail within a minute");
+    assert_eq!(outbox.take().1, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_operation_is_dropped_when_its_stream_ends() {
+    let (service, outbox) = (service(), Arc::new(Outbox::new()));
+    take_in(&service, &outbox);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(Arc::strong_count(&outbox), 2, "the operation must wait");
+    outbox.gone.cancel();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(Arc::strong_count(&outbox), 1, "the operation must be dropped");
+}

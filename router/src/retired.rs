@@ -1,0 +1,102 @@
+//! Removes the groups that a scale has left without slots. Every router does this.
+//!
+//! A retired group stays for its keyspace's `idempotency_retention`, because watches resume from its log and late
+//! lookups of transactions still reach it. It also stays until all participants have resolved the transactions that it
+//! committed. Unlike a dropped group, it needs no pause, because a group without slots prepares nothing.
+//!
+//! The router measures the retention from the moment when it first sees the group as retired. A restart of all routers
+//! therefore delays the removal, and a wrong wall clock cannot hasten it.
+
+use crate::drops::{DropError, KeyspaceDrops};
+use fulcrum_common::Keyspace;
+use fulcrum_types::{GroupId, Participant};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for one attempt to remove a group.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs forever, and removes each retired group as soon as that is safe.
+pub(crate) async fn follow(drops: KeyspaceDrops) {
+    let mut first_seen: BTreeMap<GroupId, Instant> = BTreeMap::new();
+    loop {
+        sleep(CHECK_EVERY).await;
+        let map = drops.table.view().map.clone();
+        first_seen.retain(|group, _| map.is_retired(*group));
+        for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
+            for &group in &keyspace.scaling.retired {
+                if first_seen.entry(group).or_insert_with(Instant::now).elapsed()
+                    < keyspace.options.idempotency_retention
+                {
+                    continue;
+                }
+                let removed = timeout(ATTEMPT_TIMEOUT, remove(&drops, keyspace, group)).await;
+                match removed.unwrap_or(Err(DropError::Late)) {
+                    Ok(true) => tracing::info!(keyspace = keyspace.name, %group, "removed a retired group"),
+                    Ok(false) => {}
+                    Err(why) => tracing::debug!(%group, %why, "cannot remove a retired group yet; retrying"),
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether this router has removed the group.
+async fn remove(drops: &KeyspaceDrops, keyspace: &Keyspace, group: GroupId) -> Result<bool, DropError> {
+    if keyspace.may_hold_transactions() {
+        let keyspace = keyspace.id;
+        drops.check_resolved(Participant { keyspace, group }).await?;
+    }
+    Ok(drops.store.remove_retired(group).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_common::map::ClusterId;
+    use fulcrum_common::metadata::ClusterStore;
+    use fulcrum_common::routing::{GroupClient, RoutingTable};
+    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
+    use fulcrum_types::{Answered, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic};
+    use std::sync::Arc;
+
+    struct SilentGroups;
+
+    #[async_trait::async_trait]
+    impl GroupClient for SilentGroups {
+        async fn ask(&self, _: Participant, _: Operation, _: Duration) -> Result<Answered, RequestError> {
+            Err(RequestError::DeadlineExceeded)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retired_group_stays_for_the_retention_and_while_its_commits_are_unknown() {
+        let id = ClusterId::new("test").unwrap();
+        let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(ManualClock::default()));
+        let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
+        let (node, ttl) = (NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60));
+        store.register_node(NodeId(1), node, ttl).await.unwrap();
+        let mut retired = Vec::new();
+        for mode in [Mode::Async, Mode::Sync] {
+            let (name, options) = (mode.name(), KeyspaceOptions::of(mode, 1));
+            let (id, _) = store.create_keyspace(name, options).await.unwrap();
+            store.begin_scale(name, 9, Traffic::default(), 0).await.unwrap();
+            let map = store.cancel_scale(name).await.unwrap();
+            let finished = store.change_move(&map, id, MoveId(1), 1, &MoveChange::Finish).await;
+            retired.extend(&finished.unwrap().keyspace(id).unwrap().scaling.retired);
+        }
+        tokio::spawn(follow(KeyspaceDrops {
+            groups: Arc::new(SilentGroups),
+            table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
+            store: store.clone(),
+        }));
+        for (wait_s, expected) in [(599, [false, false]), (10, [true, false])] {
+            sleep(Duration::from_secs(wait_s)).await;
+            let map = store.load_map().await.unwrap();
+            let removed: Vec<bool> = retired.iter().map(|group| map.is_drained(*group)).collect();
+            assert_eq!(removed, expected);
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Finds the token at which a watch starts, or checks the token from which it resumes.
+//!
+//! All positions of a token must belong to one assignment of slots to groups. Otherwise the watch would wait for a
+//! release or an adoption that lies before its position.
+
+use super::follow::FRESH;
+use super::request;
+use crate::service::{KvService, unexpected};
+use bytes::Bytes;
+use fulcrum_common::{ClusterMap, Keyspace};
+use fulcrum_types::{
+    Answer, ChangesQuery, GroupId, Level, MapVersion, MoveId, Query, ReadRequest, RequestError, Selection, SlotSet,
+    TraceContext, WatchPosition, WatchToken,
+};
+use futures::future::try_join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Returns the slots that can contain keys of the selection.
+fn selected_slots(keyspace: &Keyspace, selection: &Selection) -> SlotSet {
+    match selection {
+        Selection::Key(key) => std::iter::once(keyspace.slot_of(key)).collect(),
+        Selection::All | Selection::Prefix(_) => SlotSet::ALL,
+    }
+}
+
+/// Returns the groups that own keys of the selection.
+pub(super) fn owners(keyspace: &Keyspace, selection: &Selection) -> BTreeSet<GroupId> {
+    let slots = selected_slots(keyspace, selection).iter();
+    slots.map(|slot| keyspace.slots.group_of(slot)).collect()
+}
+
+/// Checks that `token` can belong to a watch of `selection`, and returns the part that the watch needs.
+pub(super) fn resumed(
+    mut token: WatchToken,
+    map: &ClusterMap,
+    keyspace: &Keyspace,
+    selection: &Selection,
+) -> Result<WatchToken, RequestError> {
+    let invalid = |problem: String| RequestError::Invalid {
+        reason: format!("the watch token {problem}; use a token from a watch on the same keyspace and keys"),
+    };
+    let selected = selected_slots(keyspace, selection);
+    if token
+        .slot
+        .is_some_and(|slot| selected != std::iter::once(slot).collect::<SlotSet>())
+    {
+        return Err(invalid("belongs to a watch of one other key".into()));
+    }
+    // Only a group that has never taken part in a move is known to have had the same slots when the token was issued.
+    let is_unchanged = |group: &GroupId| keyspace.scaling.last_move(*group) == MoveId::ZERO;
+    let owners = owners(keyspace, selection);
+    let mut missing = owners.iter().filter(|group| !token.groups.contains_key(*group));
+    if let Some(group) = missing.find(|group| is_unchanged(group) || token.groups.is_empty()) {
+        return Err(invalid(format!("has no position for group {group}")));
+    }
+    if matches!(selection, Selection::Key(_)) && owners.iter().all(is_unchanged) {
+        token.groups.retain(|group, _| owners.contains(group));
+    }
+    for (group, position) in &mut token.groups {
+        if map.keyspace_of(*group).is_some_and(|other| other.id != keyspace.id) {
+            return Err(invalid(format!("names group {group} of another keyspace")));
+        }
+        for slots in position.loading.values_mut().filter(|slots| slots.is_empty()) {
+            if !is_unchanged(group) || !owners.contains(group) {
+                return Err(invalid(format!("does not say which slots group {group} is loading")));
+            }
+            *slots = keyspace.slots.set_of(*group);
+        }
+        position.loading = position.take_loading(selected);
+    }
+    token.map_version = map.version();
+    Ok(token)
+}
+
+/// A request for the token of a new watch.
+pub(super) struct NewWatch<'a> {
+    pub(super) service: &'a KvService,
+    pub(super) name: &'a str,
+    pub(super) selection: &'a Selection,
+    pub(super) include_current: bool,
+    pub(super) until: Instant,
+    pub(super) asked_by: Option<TraceContext>,
+}
+
+impl NewWatch<'_> {
+    /// Returns the current log position of each group. Except in `async` keyspaces, the position includes every write
+    /// that was acknowledged before this call. Starts again if slots move meanwhile.
+    pub(super) async fn token(&self) -> Result<(Arc<Keyspace>, WatchToken), RequestError> {
+        while Instant::now() < self.until {
+            let keyspace = self.service.keyspace(self.name)?;
+            let groups = owners(&keyspace, self.selection).into_iter();
+            let positions = match try_join_all(groups.map(|group| self.position(&keyspace, group))).await {
+                Err(RequestError::WrongGroup { .. }) => continue,
+                positions => positions?,
+            };
+            let mut token = WatchToken::default();
+            for (group, position, map_version) in positions {
+                token.groups.insert(group, position);
+                token.map_version = token.map_version.max(map_version);
+            }
+            // A group also confirms its slots if they have left and returned. That takes a further move.
+            let newest = self.service.keyspace(self.name)?;
+            let is_same = |group: &GroupId| newest.scaling.last_move(*group) == keyspace.scaling.last_move(*group);
+            if token.groups.keys().all(is_same) {
+                let known = self.service.dispatch.table.view().map.version();
+                token.map_version = token.map_version.max(known);
+                return Ok((keyspace, token));
+            }
+        }
+        Err(RequestError::SlotMoving)
+    }
+
+    /// Returns a position at which `group` owns exactly its slots in `keyspace`, and the map version of its node.
+    async fn position(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        group: GroupId,
+    ) -> Result<(GroupId, WatchPosition, MapVersion), RequestError> {
+        let level = match keyspace.options.mode.may_lose_writes() {
+            false => Level::Linearizable,
+            true => FRESH,
+        };
+        let query = ChangesQuery {
+            after: None,
+            selection: Selection::All,
+            max_bytes: 1,
+            wait: Duration::ZERO,
+        };
+        let slots = keyspace.slots.set_of(group);
+        let mut read = ReadRequest::new(level, Query::Changes(query));
+        read.slots = Some(Box::new(slots));
+        let request = request(keyspace, group, read, self.until);
+        let answered = self.service.dispatch.ask(request, self.asked_by).await?;
+        let Answer::Changes { reached, .. } = answered.answer else {
+            return Err(unexpected(&answered.answer));
+        };
+        let mut position = WatchPosition::at(reached);
+        if self.include_current {
+            position.add_loading(Bytes::new(), slots & selected_slots(keyspace, self.selection));
+        }
+        Ok((group, position, answered.receipt.map_version))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_common::map::ClusterId;
+    use fulcrum_common::{KeyspaceOptions, NodeInfo};
+    use fulcrum_types::{Mode, NodeId};
+
+    /// Resumes a watch of a keyspace with the groups 1 and 2. Group 3 belongs to another keyspace.
+    fn resume(token: &str, selection: &Selection) -> Result<WatchToken, RequestError> {
+        let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+        map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+        for (name, groups) in [("k", 2), ("other", 1)] {
+            let mut options = KeyspaceOptions::of(Mode::Sync, 1);
+            options.groups = groups;
+            map.add_keyspace(name, options).unwrap();
+        }
+        let keyspace = map.keyspace_by_name("k").unwrap();
+        resumed(token.parse().unwrap(), &map, keyspace, selection)
+    }
+
+    #[test]
+    fn a_watch_token_needs_a_position_for_every_group_and_for_no_other_keyspace() {
+        let one = resume("w1;0;1=1.5,2=1.6", &Selection::Key("a".into())).unwrap();
+        assert_eq!(one.groups.len(), 1);
+        for (token, named) in [("w1;0;1=1.5", "group g2"), ("w1;0;1=1.5,2=1.6,3=1.7", "group g3")] {
+            let refused = resume(token, &Selection::All).unwrap_err();
+            assert!(refused.to_string().contains(named), "{refused}");
+        }
+    }
+
+    #[test]
+    fn the_token_of_one_key_resumes_no_watch_of_other_keys() {
+        let slot = fulcrum_common::slot_of(b"a", KeyspaceOptions::of(Mode::Sync, 1).partitioning());
+        let token = format!("w1;0;1=1.5,2=1.6;{}", slot.0);
+        assert!(resume(&token, &Selection::Key("a".into())).is_ok());
+        for other in [Selection::Key("b".into()), Selection::All] {
+            assert_eq!(resume(&token, &other).unwrap_err().code(), "INVALID");
+        }
+    }
+
+    #[test]
+    fn a_token_without_slots_loads_all_slots_of_its_groups() {
+        let token = resume("w1;0;1=1.5~,2=1.6~6b", &Selection::All).unwrap();
+        let loading = token.groups.values().flat_map(|position| position.loading.values());
+        assert_eq!(loading.fold(SlotSet::EMPTY, |all, slots| all | *slots), SlotSet::ALL);
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads pages at the source. A read changes nothing, so the source holds no snapshot for a move.
+//!
+//! A pass over the changes has four sections. The cursor between two pages is the number of a section, followed by the
+//! next key in that section.
+
+use super::import::MovedRecord;
+use super::ownership::Task;
+use super::{TOUCHED_PREFIX, skip_cost, touched_key};
+use crate::bugs::Bug;
+use crate::kv::state_machine::{StateMachine, damaged};
+use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use bytes::{Bytes, BytesMut};
+use fulcrum_types::{Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
+use std::ops::ControlFlow;
+
+/// The largest budget of a page. With one more value, a page still fits in a log entry.
+const BUDGET_MAX: u32 = 4 << 20;
+/// Estimated work to import a record, in addition to its size.
+const RECORD_COST: usize = 32;
+
+/// Sections of a pass over the changes, in order.
+mod section {
+    pub(super) const KEYS: u8 = 0;
+    pub(super) const CLIENTS: u8 = 1;
+    pub(super) const OWN_MARKERS: u8 = 2;
+    pub(super) const IMPORTED_MARKERS: u8 = 3;
+}
+
+/// Either the key at which a full page ends, or the end of the section.
+type Section = Result<ControlFlow<Bytes>, StorageError>;
+
+#[derive(Default)]
+struct PageBuilder {
+    records: BytesMut,
+    keys: u32,
+    examined: u32,
+    /// The cost in addition to the size of `records`.
+    overhead: usize,
+    budget: usize,
+}
+
+impl PageBuilder {
+    fn cost(&self) -> usize {
+        self.records.len() + self.overhead
+    }
+
+    fn is_full(&self) -> bool {
+        self.cost() > self.budget
+    }
+
+    fn push(&mut self, record: &MovedRecord) {
+        record.put(&mut self.records);
+        self.keys += u32::from(matches!(record, MovedRecord::Key(..)));
+        self.overhead += RECORD_COST;
+    }
+}
+
+impl StateMachine {
+    /// Reads one page of move `id`. If this group is not its source, returns the state of the move instead.
+    pub fn pull(&self, store: &Store, id: MoveId, pull: &Pull, budget: u32) -> Result<MoveState, StorageError> {
+        let moving = match &self.ownership.task {
+            Task::Source(outgoing) if id == self.ownership.latest => outgoing.moving,
+            _ => return Ok(self.move_state(id, self.time(), false)),
+        };
+        let budget = budget.min(BUDGET_MAX) as usize;
+        let mut page = PageBuilder {
+            budget,
+            ..PageBuilder::default()
+        };
+        let next = match pull {
+            Pull::Copy { start } => self.pull_values(store, &mut page, &moving, start)?.break_value(),
+            Pull::Changes {
+                slots,
+                keys_after,
+                markers_after,
+                resume,
+            } => {
+                let (&first, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
+                let mut next = None;
+                for section in first..=section::IMPORTED_MARKERS {
+                    let end = match section {
+                        section::KEYS => self.pull_touched(store, &mut page, *slots & moving, *keys_after, start)?,
+                        section::CLIENTS => self.pull_clients(store, &mut page, &moving, *markers_after, start)?,
+                        _ => self.pull_markers(store, &mut page, section, *markers_after, start)?,
+                    };
+                    if let ControlFlow::Break(key) = end {
+                        next = Some([&[section][..], &key].concat().into());
+                        break;
+                    }
+                    start = &[];
+                }
+                next
+            }
+        };
+        Ok(MoveState::Page(MovePage {
+            read_at: self.applied.position,
+            settled: self.settled_version(),
+            keys: page.keys,
+            examined: page.examined,
+            cost: u32::try_from(page.cost()).unwrap_or(u32::MAX),
+            records: page.records.freeze(),
+            next,
+        }))
+    }
+
+    /// Returns a version below those of all future changes. A prepared transaction will write with the version of its
+    /// prepare, which is older than the applied position.
+    fn settled_version(&self) -> Version {
+        let applied = self.ownership.bases.version_at(self.applied.position.index);
+        let prepared = self
+            .prepared()
+            .map(|(_, prepared)| Version(prepared.version.0.saturating_sub(1)));
+        prepared.fold(applied, Version::min)
+    }
+
+    fn pull_values(&self, store: &Store, page: &mut PageBuilder, moving: &SlotSet, start: &[u8]) -> Section {
+        let (_, end) = state_range(self.group, self.generation, StateKind::Value);
+        for record in store.range(Space::State, &self.value_key(start), &end) {
+            let (key, value) = record?;
+            let key = key.slice(STATE_PREFIX..);
+            if page.is_full() {
+                return Ok(ControlFlow::Break(key));
+            }
+            page.examined += 1;
+            match moving.contains(self.slot_of(&key)) {
+                true => page.push(&MovedRecord::Key(key, Some(value))),
+                false => page.overhead += skip_cost(&key, &value),
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn pull_touched(
+        &self,
+        store: &Store,
+        page: &mut PageBuilder,
+        slots: SlotSet,
+        after: Version,
+        start: &[u8],
+    ) -> Section {
+        let listed = |own: &[u8]| state_key(self.group, self.generation, StateKind::Touched, own);
+        for slot in slots.iter() {
+            let first = touched_key(slot, Version(after.0.saturating_add(1)), &[]);
+            let (first, end) = (first.as_slice().max(start), (slot.0 + 1).to_be_bytes());
+            if first >= &end[..] {
+                continue;
+            }
+            for record in store.range(Space::State, &listed(first), &listed(&end)) {
+                let own = record?.0.slice(STATE_PREFIX..);
+                if page.is_full() {
+                    return Ok(ControlFlow::Break(own));
+                }
+                let key = own
+                    .get(TOUCHED_PREFIX..)
+                    .ok_or_else(|| damaged("touched keys", "a key is too short"))?;
+                let value = store.get(Space::State, &self.value_key(key))?;
+                page.push(&MovedRecord::Key(own.slice_ref(key), value));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn pull_clients(
+        &self,
+        store: &Store,
+        page: &mut PageBuilder,
+        moving: &SlotSet,
+        after: Index,
+        start: &[u8],
+    ) -> Section {
+        if self.bugs.has(Bug::OutcomesStay) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        for (cursor, sequence) in self.retries.changed_since(after, start) {
+            if page.is_full() {
+                return Ok(ControlFlow::Break(cursor.encode()));
+            }
+            match self
+                .retries
+                .export(store, self.place(), cursor.client, sequence, moving)?
+            {
+                Some(client) => page.push(&MovedRecord::Client(client)),
+                None => page.overhead += RECORD_COST,
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn pull_markers(&self, store: &Store, page: &mut PageBuilder, section: u8, after: Index, start: &[u8]) -> Section {
+        if self.bugs.has(Bug::MarkersStay) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        for marker in self.markers_since(store, section == section::OWN_MARKERS, after, start) {
+            let marker = marker?;
+            if page.is_full() {
+                return Ok(ControlFlow::Break(marker.cursor()));
+            }
+            page.push(&MovedRecord::Marker(marker));
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}

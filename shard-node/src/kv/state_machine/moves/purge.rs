@@ -1,0 +1,69 @@
+//! Deletes what a group no longer needs after a move. Each step deletes a bounded number of records, the same on every
+//! replica.
+
+use super::ownership::{PurgeCursor, Task};
+use super::skip_cost;
+use crate::kv::state_machine::applied::size_of;
+use crate::kv::state_machine::value::ValueRecord;
+use crate::kv::state_machine::{StateMachine, damaged};
+use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use bytes::Bytes;
+use fulcrum_types::DataSize;
+
+/// Estimated work to delete a record, in the unit of `MovePage::cost`.
+const DELETE_COST: usize = 64;
+
+impl StateMachine {
+    /// Continues the purge, if there is one.
+    pub(super) fn purge(&mut self, store: &mut Store, budget: usize) -> Result<(), StorageError> {
+        let Task::Purge(PurgeCursor { in_values, key }) = &self.ownership.task else {
+            return Ok(());
+        };
+        let in_values = *in_values;
+        let kind = if in_values {
+            StateKind::Value
+        } else {
+            StateKind::Touched
+        };
+        let start = state_key(self.group, self.generation, kind, key);
+        let (_, end) = state_range(self.group, self.generation, kind);
+        let (mut doomed, mut cost, mut next) = (Vec::new(), 0, None);
+        for record in store.range(Space::State, &start, &end) {
+            let (key, value) = record?;
+            if cost > budget {
+                next = Some(Bytes::copy_from_slice(&key[STATE_PREFIX..]));
+                break;
+            }
+            cost += skip_cost(&key, &value);
+            if !in_values || !self.serves(self.slot_of(&key[STATE_PREFIX..])) {
+                cost += DELETE_COST;
+                doomed.push((key, value));
+            }
+        }
+        for (key, value) in doomed {
+            if in_values {
+                self.uncount(&key[STATE_PREFIX..], value)?;
+            }
+            store.delete(Space::State, Bytes::copy_from_slice(&key));
+        }
+        self.ownership.task = match next {
+            Some(key) => Task::Purge(PurgeCursor { in_values, key }),
+            None if in_values => Task::Idle,
+            None => Task::Purge(PurgeCursor {
+                in_values: true,
+                key: Bytes::new(),
+            }),
+        };
+        Ok(())
+    }
+
+    /// Removes a record from the data size and the cache.
+    fn uncount(&mut self, key: &[u8], encoded: Bytes) -> Result<(), StorageError> {
+        let record = ValueRecord::decode(encoded).map_err(|e| damaged("value", e))?;
+        self.applied
+            .size
+            .replace(size_of(key, Some(&record)), DataSize::default());
+        self.cache.forget(key);
+        Ok(())
+    }
+}

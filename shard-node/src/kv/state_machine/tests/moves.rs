@@ -1,0 +1,421 @@
+//! Slot moves between two state machines.
+
+use super::*;
+use fulcrum_common::key::slot_of;
+use fulcrum_types::{
+    AbortCause, Decide, Decision, Fingerprint, KeyWrite, MoveId, MoveOperation, MovePage, MoveRequest, MoveStep, Part,
+    PrepareRequest, Priority, Pull, Resolution, Seal, SlotSet, Transact, Verdict, Vote,
+};
+
+const MOVE: MoveId = MoveId(1);
+const NOW: u64 = 1_000;
+const MOVING: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::SlotMoving);
+
+fn slot(key: &str) -> Slot {
+    slot_of(key.as_bytes(), Partitioning::HashTag)
+}
+
+/// The slots that move. Keys "a" and "b" are in them, and "x" and "y" stay.
+fn moving() -> SlotSet {
+    SlotSet::from_iter([slot("a"), slot("b")])
+}
+
+impl Bench {
+    fn run(&mut self, time: u64, command: Command) -> ApplyOutcome {
+        self.apply(time, Payload::Command(command.encode())).unwrap()
+    }
+
+    fn step(&mut self, step: MoveStep) -> MoveState {
+        let request = MoveRequest::Step(step);
+        let time = NOW.max(self.machine.time().0);
+        match self.run(time, Command::Move(Box::new(MoveOperation { id: MOVE, request }))) {
+            ApplyOutcome::Move(state) => *state,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn restart(&mut self) {
+        let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
+        self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 10_000).unwrap();
+    }
+
+    fn end_and_purge(&mut self, owned: SlotSet) {
+        let mut state = self.step(MoveStep::End { owned });
+        while state == MoveState::Purging {
+            state = self.step(MoveStep::Purge { budget: 1 });
+        }
+    }
+}
+
+/// A move in progress. Every page has one record, and both groups restart before every page.
+struct Move {
+    source: Bench,
+    destination: Bench,
+    keys_after: Version,
+}
+
+impl Move {
+    fn begin(mut source: Bench) -> Self {
+        let mut destination = Bench::new(Limits::default());
+        let (moving, begun) = (moving(), LogPosition::default());
+        source.step(MoveStep::Begin {
+            owned: SlotSet::ALL - SlotSet::from_iter([slot("y")]),
+            moving,
+        });
+        destination.step(MoveStep::Open {
+            owned: SlotSet::from_iter([slot("y")]),
+            moving,
+            begun,
+        });
+        let mut this = Self {
+            source,
+            destination,
+            keys_after: Version(0),
+        };
+        let mut next = Some(Bytes::new());
+        while let Some(start) = next {
+            let page = this.pull(&Pull::Copy { start: start.clone() });
+            next = page.next.clone();
+            assert!(this.import(page, Some(start)));
+        }
+        this
+    }
+
+    fn pull(&mut self, pull: &Pull) -> MovePage {
+        self.source.restart();
+        match self.source.machine.pull(&self.source.store, MOVE, pull, 1).unwrap() {
+            MoveState::Page(page) => page,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn import(&mut self, page: MovePage, copy_start: Option<Bytes>) -> bool {
+        self.destination.restart();
+        check_records(&page).unwrap();
+        let state = self.destination.step(MoveStep::Import {
+            page,
+            copy_start,
+            after: Index::ZERO,
+        });
+        matches!(state, MoveState::Destination { stored: true, .. })
+    }
+
+    /// Copies all changes. Returns the pages.
+    fn catch_up(&mut self) -> Vec<MovePage> {
+        let (mut pages, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(resume) = next {
+            let page = self.pull(&Pull::Changes {
+                slots: moving(),
+                keys_after: self.keys_after,
+                markers_after: Index::ZERO,
+                resume,
+            });
+            next = page.next.clone();
+            assert!(self.import(page.clone(), None));
+            pages.push(page);
+        }
+        self.keys_after = pages[0].settled;
+        pages
+    }
+
+    fn seal(&mut self, round: u64) -> Option<Seal> {
+        match self.source.step(MoveStep::Seal { round, slots: moving() }) {
+            MoveState::Source { seal, .. } => seal,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Seals the slots and moves them. Returns the last pages.
+    fn switch(&mut self) -> Vec<MovePage> {
+        let seal = self.seal(9).expect("the slots have no locks");
+        let pages = self.catch_up();
+        self.destination.step(MoveStep::Adopt { from: GROUP, seal });
+        self.source.step(MoveStep::Release {
+            slots: moving(),
+            to: GROUP,
+            adoption: Default::default(),
+        });
+        pages
+    }
+}
+
+fn part(key: &'static str) -> Part {
+    let writes = vec![KeyWrite::new(key, Mutation::put("of a transaction"))];
+    Part {
+        writes,
+        ..Part::default()
+    }
+}
+
+fn transaction(number: u64) -> TransactionId {
+    TransactionId::new(NOW, 1, number)
+}
+
+fn prepare(number: u64, key: &'static str, home: u64) -> Command {
+    let (id, home) = (transaction(number), Participant::new(1, home));
+    let participants = vec![Participant::new(1, GROUP), home];
+    let request = PrepareRequest {
+        id,
+        priority: Priority(id),
+        fingerprint: Fingerprint(1),
+        home,
+        participants,
+        seen: None,
+        votes: Vec::new(),
+        part: part(key),
+    };
+    Command::Prepare {
+        request: Box::new(request),
+        give_way: None,
+    }
+}
+
+fn commit(number: u64) -> Command {
+    Command::Resolve(vec![Resolution {
+        id: transaction(number),
+        verdict: Verdict::Commit(Fingerprint(1)),
+    }])
+}
+
+fn transact(number: u64) -> Command {
+    let request = Transact {
+        id: transaction(number),
+        fingerprint: Fingerprint(1),
+        seen: None,
+        part: part("a"),
+    };
+    Command::Transact {
+        at: Participant::new(1, GROUP),
+        request: Box::new(request),
+    }
+}
+
+fn abort(number: u64) -> Command {
+    Command::Decide(Decide {
+        id: transaction(number),
+        fingerprint: None,
+        cause: AbortCause::Client,
+        home_slot: Some(slot("a")),
+    })
+}
+
+#[test]
+fn values_and_tombstones_move_with_their_versions_and_the_source_deletes_them() {
+    let mut source = Bench::new(Limits::default());
+    for key in ["a", "b", "x", "{a}1"] {
+        source.write(NOW, None, put(key, "old"));
+    }
+    let mut run = Move::begin(source);
+    assert_eq!(run.destination.write(NOW, None, put("a", "early")), MOVING);
+    for _ in 0..50 {
+        run.source.write(NOW, None, put("a", "new"));
+    }
+    run.source.write(NOW, None, delete("b"));
+    run.source.write(NOW, None, put("x", "stays"));
+    assert_eq!(run.source.count(StateKind::Touched), 2, "one entry per moving key");
+    let observe =
+        |bench: &mut Bench| ["a", "b", "{a}1"].map(|key| bench.machine.observe(&bench.store, &key.into()).unwrap());
+    let before = observe(&mut run.source);
+    let last_pages = run.switch();
+    assert_eq!(observe(&mut run.destination), before);
+    assert_eq!(run.source.write(NOW, None, put("a", "late")), MOVING);
+
+    run.destination.write(NOW, None, put("a", "newest"));
+    for page in last_pages {
+        run.import(page, None);
+    }
+    let (value, version) = run.destination.get("a").unwrap();
+    assert_eq!(value, "newest", "a late duplicate of a page must change nothing");
+    assert!(version > before[1].version.0, "versions must not go back");
+
+    run.source.end_and_purge(SlotSet::ALL - moving());
+    assert_eq!(
+        (run.source.count(StateKind::Value), run.source.count(StateKind::Touched)),
+        (1, 0)
+    );
+}
+
+#[test]
+fn a_page_that_is_older_than_an_imported_one_is_refused() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.source.write(NOW, None, put("a", "1"));
+    let old = run.catch_up().remove(0);
+    run.source.write(NOW, None, put("a", "2"));
+    run.catch_up();
+    assert!(!run.import(old, None));
+    assert_eq!(run.destination.get("a").unwrap().0, "2");
+}
+
+#[test]
+fn a_retried_batch_is_judged_slot_by_slot() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.source.write(NOW, request(1, NOW, 1), put("a", "dropped outcome"));
+    let key = request(2, NOW, 2);
+    let ApplyOutcome::Written(first) = run
+        .source
+        .apply(NOW, writes(key, vec![put("x", "1"), put("a", "1")]))
+        .unwrap()
+    else {
+        panic!("the batch was not applied")
+    };
+    run.switch();
+    let destination = &mut run.destination;
+    let outcome = |bench: &Bench, name| bench.machine.outcome(&bench.store, &key.unwrap(), slot(name)).unwrap();
+    assert_eq!(outcome(destination, "a"), RecordedOutcome::Known(first[1..].to_vec()));
+    assert_eq!(outcome(destination, "y"), RecordedOutcome::NotSeen);
+    // The part of the batch that was meant for the destination had not arrived.
+    let retry = writes(key, vec![put("y", "1"), put("a", "1")]);
+    let ApplyOutcome::Written(second) = destination.apply(NOW, retry.clone()).unwrap() else {
+        panic!("the rest of the batch was not applied")
+    };
+    assert_eq!(second[1], first[1]);
+    assert!(destination.get("y").is_some());
+    assert_eq!(destination.apply(NOW, retry).unwrap(), ApplyOutcome::Repeated(second));
+    assert_eq!(
+        run.source.write(NOW, key, put("x", "1")),
+        ApplyOutcome::Repeated(first[..1].to_vec())
+    );
+    let late = destination.write(NOW, request(1, NOW, 1), put("a", "dropped outcome"));
+    assert_eq!(late, ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired));
+}
+
+#[test]
+fn locks_delay_a_seal_and_their_writes_move() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.source.run(NOW, prepare(1, "a", 7));
+    assert_eq!(
+        run.source.run(NOW, prepare(1, "a", 8)),
+        MOVING,
+        "a vote covers only one way to split the transaction"
+    );
+    run.source.write(NOW, None, put("b", "after the prepare"));
+    run.catch_up();
+    assert_eq!(run.seal(1), None);
+    assert_eq!(run.source.run(NOW, prepare(2, "b", 7)), MOVING);
+    assert!(matches!(
+        run.source.write(NOW, None, put("b", "plain writes continue")),
+        ApplyOutcome::Written(_)
+    ));
+    run.source.run(NOW, commit(1));
+    run.switch();
+    assert_eq!(run.destination.get("a").unwrap().0, "of a transaction");
+    let repeated = run.destination.run(NOW, prepare(1, "a", 7));
+    assert!(matches!(
+        repeated,
+        ApplyOutcome::Transaction(TransactionAnswer::Vote(Vote::Resolved { .. }))
+    ));
+}
+
+#[test]
+fn decisions_move_with_the_slots_and_expire() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    let committed = run.source.run(NOW, transact(1));
+    run.source.run(NOW, abort(2));
+    run.switch();
+    assert_eq!(run.source.run(NOW, abort(3)), MOVING, "only the new owner may decide");
+    let destination = &mut run.destination;
+    assert_eq!(destination.run(NOW, transact(1)), committed);
+    let aborted = Vote::Decided(Decision::Aborted(AbortCause::Client));
+    assert_eq!(
+        destination.run(NOW, transact(2)),
+        ApplyOutcome::Transaction(TransactionAnswer::Vote(aborted))
+    );
+    for (time, left) in [(NOW + 60_000, 1), (NOW + 4_000_000, 0)] {
+        destination.apply(time, Payload::Noop).unwrap();
+        assert_eq!(destination.count(StateKind::ImportedMarker), left);
+    }
+}
+
+#[test]
+fn a_seal_of_an_abandoned_round_has_no_effect() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    assert!(run.seal(1).is_some());
+    assert_eq!(run.source.write(NOW, None, put("a", "1")), MOVING);
+    run.source.step(MoveStep::Unseal { round: 2 });
+    assert_eq!(run.seal(1), None);
+    assert!(run.seal(2).is_some());
+    run.source.step(MoveStep::Unseal { round: 2 });
+    assert_eq!(
+        run.source.write(NOW, None, put("a", "1")),
+        MOVING,
+        "a late unseal must not end a newer seal"
+    );
+}
+
+#[test]
+fn a_value_that_expires_during_a_seal_is_removed_by_the_new_owner_only() {
+    let mut source = Bench::new(Limits::default());
+    source.write(NOW, None, put_for("a", "1", 100));
+    let mut run = Move::begin(source);
+    run.seal(9);
+    for bench in [&mut run.source, &mut run.destination] {
+        bench.apply(NOW + 200, Payload::Noop).unwrap();
+        assert_eq!(bench.machine.applied().size.keys, 1);
+    }
+    run.switch();
+    for (bench, keys) in [(&mut run.source, 1), (&mut run.destination, 0)] {
+        bench.apply(NOW + 20_000, Payload::Noop).unwrap();
+        assert_eq!(
+            (bench.machine.applied().size.keys, bench.count(StateKind::Value)),
+            (keys, 1)
+        );
+    }
+}
+
+#[test]
+fn a_cancelled_move_leaves_nothing_at_the_destination() {
+    let mut source = Bench::new(Limits::default());
+    source.write(NOW, None, put("a", "1"));
+    let mut run = Move::begin(source);
+    run.seal(1);
+    run.destination.end_and_purge(SlotSet::EMPTY);
+    run.source.end_and_purge(SlotSet::ALL);
+    assert_eq!(run.destination.count(StateKind::Value), 0);
+    assert!(matches!(
+        run.source.write(NOW, None, put("a", "2")),
+        ApplyOutcome::Written(_)
+    ));
+    let late = MoveStep::Begin {
+        owned: SlotSet::ALL,
+        moving: moving(),
+    };
+    assert_eq!(run.source.step(late), MoveState::Ended);
+}
+
+#[test]
+fn a_scan_jumps_over_partitions_of_other_slots_and_misses_no_key() {
+    let mut bench = Bench::new(Limits::default());
+    let foreign = (0..100).map(|number| format!("{{a}}{number}"));
+    for key in foreign.chain(["{a|}", "{a~}", "{x}1"].map(String::from)) {
+        bench.write(NOW, None, WriteOp::new(key, Mutation::put("v")));
+    }
+    let scan = |end: &[u8]| {
+        let found = bench
+            .machine
+            .scan(&bench.store, b"", end, 10, 1_000, Some(&(SlotSet::ALL - moving())));
+        found.unwrap().rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
+    };
+    assert_eq!(scan(b""), ["{a|}", "{a~}", "{x}1"]);
+    assert_eq!(scan(b"{a}9"), ["{a|}"]);
+}
+
+#[test]
+fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.destination.run(NOW, prepare(1, "y", 7));
+    run.switch();
+    let asked = Decide {
+        id: transaction(1),
+        fingerprint: Some(Fingerprint(1)),
+        cause: AbortCause::Abandoned,
+        home_slot: None,
+    };
+    let aborted = Decision::Aborted(AbortCause::NotPrepared { group: GROUP });
+    let answer = run.destination.run(NOW, Command::Decide(asked));
+    assert_eq!(answer, ApplyOutcome::Transaction(TransactionAnswer::Decision(aborted)));
+    assert_eq!(
+        run.destination.run(NOW, abort(1)),
+        MOVING,
+        "a client's request proves no second prepare"
+    );
+}

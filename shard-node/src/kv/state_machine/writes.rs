@@ -1,0 +1,177 @@
+//! Applies the write requests of clients, each at most once.
+
+use super::applied::size_of;
+use super::retry::{Recorded, Seen};
+use super::value::{Content, ValueRecord};
+use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine, holds};
+use crate::storage::{StorageError, Store};
+use fulcrum_common::key::slot_of;
+use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
+use std::collections::{BTreeMap, VecDeque};
+
+impl StateMachine {
+    /// Applies writes that share one idempotency key and one lock check. A log entry can hold the writes of several
+    /// requests. `first` is the number of writes that precede `ops` in the entry.
+    pub(super) fn write(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        idempotency: Option<&IdempotencyKey>,
+        first: u32,
+        ops: &[WriteOp],
+    ) -> Result<ApplyOutcome, StorageError> {
+        if !self.may_apply(ops.iter().map(|op| &op.key)) {
+            return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
+        }
+        if let Some(key) = idempotency {
+            match self
+                .retries
+                .check(store, self.place(), &self.limits, key, moment.time)?
+            {
+                Seen::New => {}
+                Seen::Before(recorded) if self.has_moved() => {
+                    return self.write_rest(store, moment, key, first, ops, recorded);
+                }
+                Seen::Before(recorded) => return Ok(ApplyOutcome::Repeated(without_slots(recorded))),
+                Seen::Rejected(error) => return Ok(ApplyOutcome::Rejected(error)),
+            }
+        }
+        if let Some(by) = self.writes_blocked_by(ops.iter()) {
+            return Ok(ApplyOutcome::Blocked { by });
+        }
+        let mut outcomes = Vec::with_capacity(ops.len());
+        for (number, op) in (first..).zip(ops) {
+            outcomes.push(self.write_one(store, moment, number, op)?);
+        }
+        if let Some(key) = idempotency {
+            let (place, partitioning) = (self.place(), self.limits.partitioning);
+            let slots = ops.iter().map(|op| slot_of(&op.key, partitioning));
+            self.retries
+                .record(store, place, moment.index, key, slots.zip(outcomes.iter().cloned()));
+        }
+        Ok(ApplyOutcome::Written(outcomes))
+    }
+
+    /// Applies a retry slot by slot. After a move, this group's part of a batch can contain writes that this group
+    /// applied, writes that another group applied, and writes that no group has applied.
+    fn write_rest(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        key: &IdempotencyKey,
+        first: u32,
+        ops: &[WriteOp],
+        mut recorded: Recorded,
+    ) -> Result<ApplyOutcome, StorageError> {
+        let Some(known) = self.match_outcomes(ops, &recorded) else {
+            return Ok(ApplyOutcome::Repeated(without_slots(recorded)));
+        };
+        if known.iter().all(Option::is_some) {
+            return Ok(ApplyOutcome::Repeated(known.into_iter().flatten().collect()));
+        }
+        let new = ops.iter().zip(&known).filter(|(_, known)| known.is_none());
+        if let Some(by) = self.writes_blocked_by(new.map(|(op, _)| op)) {
+            return Ok(ApplyOutcome::Blocked { by });
+        }
+        let mut outcomes = Vec::with_capacity(ops.len());
+        for ((number, op), known) in (first..).zip(ops).zip(known) {
+            if let Some(outcome) = known {
+                self.annotation.unchanged.push(number);
+                outcomes.push(outcome);
+                continue;
+            }
+            let outcome = self.write_one(store, moment, number, op)?;
+            recorded.push((self.slot_of(&op.key), outcome.clone()));
+            outcomes.push(outcome);
+        }
+        self.retries
+            .record(store, self.place(), moment.index, key, recorded.into_iter());
+        Ok(ApplyOutcome::Written(outcomes))
+    }
+
+    /// Returns the recorded outcome of each write, or `None` for a write whose slot has no outcomes. The writes of one
+    /// slot are always applied together. If a slot has too few outcomes, the idempotency key was used for another
+    /// request, and the whole result is `None`.
+    fn match_outcomes(&self, ops: &[WriteOp], recorded: &Recorded) -> Option<Vec<Option<WriteOutcome>>> {
+        let mut by_slot: BTreeMap<Slot, VecDeque<WriteOutcome>> = BTreeMap::new();
+        for (slot, outcome) in recorded {
+            by_slot.entry(*slot).or_default().push_back(outcome.clone());
+        }
+        let next = |op: &WriteOp| match by_slot.get_mut(&self.slot_of(&op.key)) {
+            Some(outcomes) => outcomes.pop_front().map(Some),
+            None => Some(None),
+        };
+        ops.iter().map(next).collect()
+    }
+
+    pub(super) fn write_one(
+        &mut self,
+        store: &mut Store,
+        moment: Moment,
+        number: u32,
+        op: &WriteOp,
+    ) -> Result<WriteOutcome, StorageError> {
+        let Moment { version, time: now, .. } = moment;
+        let found = self.read_record(store, &op.key)?;
+        let replaced = size_of(&op.key, found.as_ref());
+        let expired = found.as_ref().and_then(|record| record.expired(now));
+        let changed = found.as_ref().map(|record| record.version);
+        let current = found.and_then(|record| record.visible(now));
+        if !holds(&op.condition, current.as_ref(), changed) {
+            self.annotation.unchanged.push(number);
+            return Ok(WriteOutcome::ConditionFailed {
+                current: current.map(|v| v.version),
+            });
+        }
+        if let Some(version) = expired {
+            // The expired value was not removed yet, and this write replaces it. Record the expiry for watches.
+            self.annotation.upon_expired.push((number, version));
+        }
+        if current.is_none() && op.mutation == Mutation::Delete {
+            self.annotation.unchanged.push(number);
+        }
+        self.touch(store, &op.key, changed, version);
+        match op.mutation.value() {
+            Some(value) => {
+                let expires_at_ms = op.mutation.expires_at_ms(now.0);
+                let content = Content::Value {
+                    value: value.clone(),
+                    expires_at_ms,
+                };
+                self.write_record(store, &op.key, replaced, &ValueRecord { version, content });
+                if expires_at_ms != 0 {
+                    self.schedule(store, expires_at_ms, &op.key, version);
+                }
+            }
+            None => self.bury(store, &op.key, replaced, version, now),
+        }
+        Ok(WriteOutcome::Applied {
+            version,
+            existed: current.is_some(),
+        })
+    }
+
+    /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
+    /// covers the request's writes in this group.
+    pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
+        let mut recorded = match self
+            .retries
+            .look_up(store, self.place(), &self.limits, key, self.applied.time)?
+        {
+            Seen::Before(recorded) => recorded,
+            Seen::New => return Ok(RecordedOutcome::NotSeen),
+            Seen::Rejected(_) => return Ok(RecordedOutcome::Expired),
+        };
+        if let Some(owned) = self.owned_slots() {
+            if recorded.iter().all(|(written, _)| *written != slot) {
+                return Ok(RecordedOutcome::NotSeen);
+            }
+            recorded.retain(|(written, _)| owned.contains(*written));
+        }
+        Ok(RecordedOutcome::Known(without_slots(recorded)))
+    }
+}
+
+fn without_slots(recorded: Recorded) -> Vec<WriteOutcome> {
+    recorded.into_iter().map(|(_, outcome)| outcome).collect()
+}

@@ -1,0 +1,117 @@
+//! Measures the rate of a move between two idle groups, beside the rate of the disk.
+
+use super::processes::Processes;
+use super::rows::ms;
+use super::{KEYSPACE, REPLICAS, ScaleOptions, Verdict, moves};
+use crate::cluster::sandbox::Sandbox;
+use crate::load::KeyDraw;
+use crate::report::{Bar, Row};
+use crate::scenario::{self, annotate};
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use fulcrum_client::{Keyspace, Mode, Mutation, Range, WriteOp};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use tokio::time::{Instant, sleep};
+
+const GOAL_MB_PER_SECOND: f64 = 100.0;
+/// Each replica writes a byte to its journal and later to a table. All replicas share one disk.
+const WRITES_PER_BYTE: f64 = 2.0 * REPLICAS as f64;
+/// The disk is measured with one fdatasync per block. A block is as large as a page of a move.
+const BLOCK_BYTES: u64 = 2 << 20;
+const BATCH_BYTES: u64 = 512 << 10;
+const BATCH_KEYS: u64 = 500;
+const LOADERS: usize = 4;
+
+/// Fills one group and scales the keyspace to two groups, which moves about half of the keys.
+pub(super) async fn run(
+    sandbox: &Sandbox,
+    nodes: &mut Processes,
+    mode: Mode,
+    options: &ScaleOptions,
+) -> Result<Verdict> {
+    let disk = disk_mb_per_second(sandbox.path(), options.copy_mb).context("cannot measure the disk")?;
+    let (keys, size) = (
+        2 * options.copy_mb * 1_000_000 / options.value_bytes,
+        options.value_bytes,
+    );
+    let keyspace = scenario::keyspace(&nodes.client, KEYSPACE, mode, REPLICAS, 1).await?;
+    eprintln!("writing {keys} keys ...");
+    fill(&keyspace, keys, size).await?;
+    // Let checkpoints and table merges finish.
+    sleep(options.baseline).await;
+    let scaled = moves::scale(nodes, options.request(2)).await?;
+    eprintln!("checking ...");
+    let wrong = wrong_rows(&keyspace, keys, size).await?;
+
+    let megabytes = scaled.report.bytes as f64 / 1e6;
+    let seconds = |until: Instant| (until - scaled.begun).as_secs_f64();
+    let decided = scaled.decisions.first().zip(scaled.decisions.last());
+    let ((copied, _), (switched, _)) = decided.context("no slot has moved")?;
+    let (copied, switched, cleaned) = (
+        (*copied - scaled.prepared).as_secs_f64(),
+        seconds(*switched),
+        seconds(scaled.ended),
+    );
+    let limit = disk / WRITES_PER_BYTE;
+    let until_copied = format!("{megabytes:.0} MB in {copied:.1} s, from the first page to the first decided batch");
+    let whole = format!("all slots moved after {switched:.1} s, old keys deleted after {cleaned:.1} s");
+    let shared = format!("{REPLICAS} replicas share the disk, and each writes a byte twice");
+    let pauses = &scaled.report.pauses;
+    let others = format!("p50 {:.1} ms, max {:.1} ms", ms(pauses.p50), ms(pauses.max));
+    let goal = Bar::AtLeast(GOAL_MB_PER_SECOND.min(limit.floor()));
+    let rows = vec![
+        Row::new("disk", disk, "MB/s", "sequential writes, fdatasync every 2 MiB".into()),
+        Row::new("limit of the disk", limit, "MB/s", shared),
+        Row::new("copy", megabytes / copied, "MB/s", until_copied).bar(goal),
+        Row::new("whole scale", megabytes / cleaned, "MB/s", whole),
+        Row::new("slot pause, p99", ms(pauses.p99), "ms", others).bar(Bar::AtMost(50.0)),
+        Row::new("wrong rows", wrong as f64, "", format!("{keys} keys of {size} bytes")).bar(Bar::AtMost(0.0)),
+    ];
+    let is_correct = wrong == 0;
+    Ok(Verdict { rows, is_correct })
+}
+
+/// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
+fn value(number: u64, size: u64) -> Bytes {
+    let mut draw = KeyDraw::new(number as usize);
+    let mut bytes = vec![0; size as usize];
+    for word in bytes.chunks_exact_mut(8) {
+        word.copy_from_slice(&draw.below(u64::MAX).to_le_bytes());
+    }
+    bytes.into()
+}
+
+fn disk_mb_per_second(directory: &Path, megabytes: u64) -> std::io::Result<f64> {
+    let (path, block) = (directory.join("disk-probe"), value(0, BLOCK_BYTES));
+    let (mut file, blocks) = (File::create(&path)?, (megabytes * 1_000_000).div_ceil(BLOCK_BYTES));
+    let begun = Instant::now();
+    for _ in 0..blocks {
+        file.write_all(&block)?;
+        file.sync_data()?;
+    }
+    let seconds = begun.elapsed().as_secs_f64();
+    std::fs::remove_file(path)?;
+    Ok((blocks * BLOCK_BYTES) as f64 / 1e6 / seconds)
+}
+
+async fn fill(keyspace: &Keyspace, keys: u64, size: u64) -> Result<()> {
+    let batch = (BATCH_BYTES / size).clamp(1, BATCH_KEYS);
+    let put = |number| WriteOp::new(scenario::key(number), Mutation::put(value(number, size)));
+    let batches = stream::iter((0..keys).step_by(batch as usize))
+        .map(|first| scenario::write_batch(keyspace, (first..keys.min(first + batch)).map(put).collect()));
+    batches.buffer_unordered(LOADERS).try_collect().await
+}
+
+/// Scans the keyspace. Returns the number of rows that are wrong, missing or surplus.
+async fn wrong_rows(keyspace: &Keyspace, keys: u64, size: u64) -> Result<u64> {
+    let mut rows = Box::pin(keyspace.scan(Range::all()).rows());
+    let (mut number, mut wrong) = (0, 0);
+    while let Some(row) = rows.try_next().await.map_err(annotate)? {
+        wrong += u64::from(row.key != scenario::key(number) || row.value.value != value(number, size));
+        number += 1;
+    }
+    Ok(wrong + keys.abs_diff(number))
+}
