@@ -17,6 +17,7 @@ import invariants
 import kustomize
 import planted
 import readme
+import resize
 import rules
 import schemas
 
@@ -46,6 +47,7 @@ class Check:
         self.lint()
         self.renderings()
         self.rejections()
+        self.say("resize hooks", f"{len(resize.CASES)} changes of shardNode.replicas", resize.findings(self.folder, self.good, self.versions[-1]))
         self.say("rules", f"{rules.count(self.deploy)} files are copies of prometheus/rules", rules.findings(self.deploy))
         services = f"{len(self.composed['services'])} services"
         self.say("compose.yaml", services, compose.findings(self.deploy, self.composed))

@@ -91,8 +91,15 @@ serviceAccount:
   annotations: {}
 
 shardNode:
-  # -- Number of shard-nodes. Before you reduce it, run `fulcrum node drain` for the last nodes
+  # -- Number of shard-nodes. New nodes receive their share of the replicas. A hook drains the nodes that a smaller number removes
   replicas: 3
+  resize:
+    # -- Runs hooks if an upgrade changes `shardNode.replicas`. They use the certificate and the token of `helm test`
+    hooks: true
+    # -- Time limit for draining the nodes, in seconds. `helm upgrade --timeout` must allow as much
+    drainSeconds: 3600
+    # -- Number of shard-nodes before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet
+    from: 0
   # -- Failure zone of a node: `nodeName` (its machine), `podLabel` (see `shardNode.zoneLabel`) or `none`
   zoneFrom: nodeName
   # -- Pod label with the zone, for `podLabel`. Since Kubernetes 1.35, pods inherit the default label from their machine

@@ -63,6 +63,45 @@ groups:
           summary: "groups of {{ $labels.cluster }} are under-replicated and cannot be rebuilt"
           runbook_url: docs/runbooks/under-replicated.md
 
+      - alert: FulcrumNodesUnbalanced
+        expr: >-
+          max by (cluster) (fulcrum_placement_unbalanced) == 1
+          unless on (cluster) sum by (cluster) (increase(fulcrum_placement_rebuilds_done_total[5m])) > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "the nodes of {{ $labels.cluster }} are unbalanced, and balancing makes no progress"
+          runbook_url: docs/runbooks/nodes-unbalanced.md
+
+      - alert: FulcrumHotSlot
+        expr: >-
+          (sum by (cluster, keyspace, slot) (fulcrum_shard_node_hot_slot_requests_per_second) > 1000)
+          / on (cluster, keyspace) group_left sum by (cluster, keyspace) (fulcrum_shard_node_key_requests_per_second)
+          > 0.25
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "slot {{ $labels.slot }} receives {{ $value | humanizePercentage }} of the requests of {{ $labels.keyspace }}"
+          runbook_url: docs/runbooks/hot-slot.md
+
+      # The driver of a move changes its node with the primary of the source, so the rule ignores the instance.
+      - alert: FulcrumMoveStuck
+        expr: sum by (cluster) (fulcrum_move_waiting) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "a slot move in {{ $labels.cluster }} makes no progress"
+          runbook_url: docs/runbooks/move-stuck.md
+
+      # A single long pause, for example during a failover, leaves the window before the alert fires.
+      - alert: FulcrumMovePausesLong
+        expr: histogram_quantile(0.9, sum by (cluster, le) (rate(fulcrum_move_pause_seconds_bucket[2m]))) > 0.5
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "slot moves in {{ $labels.cluster }} repeatedly pause slots for more than 500 ms"
+          runbook_url: docs/runbooks/move-stuck.md
+
       # The series appears with the first loss, so its appearance counts as a loss, too.
       - alert: FulcrumAcknowledgedWritesLost
         expr: >-

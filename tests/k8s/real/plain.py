@@ -131,11 +131,12 @@ def scale(test):
     until("the fourth node is ready", 120, lambda: all_ready({**NORMAL, "shard-node": 4}))
     nodes = json.loads(test.client("status", "-o", "json", only_out=True))["nodes"]
     check(len(nodes) == 4, f"the cluster has {len(nodes)} nodes")
-    test.client("node", "drain", "n4", within=120)
     test.upgrade({"shardNode": {"replicas": 3}})
     test.settled()
+    nodes = json.loads(test.client("status", "-o", "json", only_out=True))["nodes"]
+    check(len(nodes) == 3, f"the hooks left {len(nodes)} nodes in the cluster map")
     check(MARKER in test.client("get", KEYSPACE, "marker"), "a value written before is missing")
-    return "three nodes to four, drained, and back to three"
+    return "three nodes to four, and back to three by the hooks"
 
 
 @step

@@ -1,0 +1,97 @@
+# Alerts about balancing, hot slots and slot moves.
+rule_files:
+  - ../rules/recording.yml
+  - ../rules/alerts.yml
+evaluation_interval: 1m
+
+tests:
+  - name: fires if nodes stay unbalanced, but not while relocations complete
+    interval: 1m
+    input_series:
+      - series: fulcrum_placement_unbalanced{cluster="stuck",instance="n1"}
+        values: "1x90"
+      - series: fulcrum_placement_rebuilds_done_total{cluster="stuck",instance="n1"}
+        values: "4x90"
+      - series: fulcrum_placement_unbalanced{cluster="busy",instance="n1"}
+        values: "1x90"
+      - series: fulcrum_placement_rebuilds_done_total{cluster="busy",instance="n1"}
+        values: "0x30 1x30 2x28"
+    alert_rule_test:
+      - { eval_time: 55m, alertname: FulcrumNodesUnbalanced }
+      - eval_time: 80m
+        alertname: FulcrumNodesUnbalanced
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: stuck }
+            exp_annotations:
+              summary: the nodes of stuck are unbalanced, and balancing makes no progress
+              runbook_url: docs/runbooks/nodes-unbalanced.md
+
+  - name: fires for a slot with a large share of many requests, summed over its replicas
+    interval: 1m
+    input_series:
+      - series: fulcrum_shard_node_hot_slot_requests_per_second{cluster="c",instance="n1",keyspace="users",slot="7"}
+        values: "900x20"
+      - series: fulcrum_shard_node_hot_slot_requests_per_second{cluster="c",instance="n2",keyspace="users",slot="7"}
+        values: "3100x20"
+      - series: fulcrum_shard_node_hot_slot_requests_per_second{cluster="c",instance="n1",keyspace="users",slot="8"}
+        values: "2000x20"
+      - series: fulcrum_shard_node_key_requests_per_second{cluster="c",instance="n1",keyspace="users"}
+        values: "5000x20"
+      - series: fulcrum_shard_node_key_requests_per_second{cluster="c",instance="n2",keyspace="users"}
+        values: "5000x20"
+      # All requests of this keyspace go to one slot, but they are few.
+      - series: fulcrum_shard_node_hot_slot_requests_per_second{cluster="c",instance="n1",keyspace="flags",slot="1"}
+        values: "50x20"
+      - series: fulcrum_shard_node_key_requests_per_second{cluster="c",instance="n1",keyspace="flags"}
+        values: "50x20"
+    alert_rule_test:
+      - { eval_time: 10m, alertname: FulcrumHotSlot }
+      - eval_time: 16m
+        alertname: FulcrumHotSlot
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c, keyspace: users, slot: "7" }
+            exp_annotations:
+              summary: slot 7 receives 40% of the requests of users
+              runbook_url: docs/runbooks/hot-slot.md
+
+  - name: fires if a move keeps waiting, even if its driver changes the node
+    interval: 1m
+    input_series:
+      - series: fulcrum_move_waiting{cluster="c",instance="n1"}
+        values: "1 1 0 0 1 1 1 0x10"
+      - series: fulcrum_move_waiting{cluster="c",instance="n2"}
+        values: "0x6 1x10"
+    alert_rule_test:
+      - { eval_time: 7m, alertname: FulcrumMoveStuck }
+      - eval_time: 10m
+        alertname: FulcrumMoveStuck
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: c }
+            exp_annotations:
+              summary: a slot move in c makes no progress
+              runbook_url: docs/runbooks/move-stuck.md
+
+  - name: fires for repeated long pauses, but not for a single one
+    interval: 1m
+    input_series:
+      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="0.5"}
+        values: "0x10"
+      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="1"}
+        values: "0+5x10"
+      - series: fulcrum_move_pause_seconds_bucket{cluster="slow",le="+Inf"}
+        values: "0+5x10"
+      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="0.5"}
+        values: "0x10"
+      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="1"}
+        values: "0 1x9"
+      - series: fulcrum_move_pause_seconds_bucket{cluster="once",le="+Inf"}
+        values: "0 1x9"
+    alert_rule_test:
+      - { eval_time: 4m, alertname: FulcrumMovePausesLong }
+      - eval_time: 7m
+        alertname: FulcrumMovePausesLong
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: slow }
+            exp_annotations:
+              summary: slot moves in slow repeatedly pause slots for more than 500 ms
+              runbook_url: docs/runbooks/move-stuck.md
