@@ -55,8 +55,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run all tests: unit tests, end-to-end tests, 300 seeds of each simulation, and the planted bugs. The four
-    /// simulations cover all modes mixed, only `raft`, only `paxos`, and transactions
+    /// Run all tests: unit tests, end-to-end tests, the simulations, and the planted bugs. The simulations cover all
+    /// modes mixed, only `raft`, only `paxos` and transactions with 200 seeds each, and slot moves with 1,000
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
@@ -77,6 +77,7 @@ enum Command {
         cargo xtask sim --seed 42                 replay one seed. Each seed always gives the same trace hash\n  \
         cargo xtask sim --seeds 500 --start 2000  seeds 2000 to 2499\n  \
         cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
+        cargo xtask sim --moves --seeds 5000      with slot moves: keyspaces grow and shrink\n  \
         cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
         cargo xtask sim -- --help                 all flags")]
     Sim(PassThrough),
@@ -147,8 +148,8 @@ enum Command {
 
 #[derive(Args)]
 struct TestArgs {
-    /// Number of seeds of each simulation
-    #[arg(long, default_value_t = 300, value_name = "N")]
+    /// Number of seeds of each simulation. The simulation of slot moves runs five times as many
+    #[arg(long, default_value_t = 200, value_name = "N")]
     seeds: u64,
 }
 

@@ -1,6 +1,8 @@
 //! The commands `test`, `verify`, `tidy` and `fix`, and the commands that run another program of the workspace.
 
 use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
 
 use anyhow::{Result, bail};
 
@@ -71,25 +73,31 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
     if built != 0 {
         return Ok(report.finish());
     }
-    report.step("unit and end-to-end tests", || {
-        let mut tests = cargo(&ALL_TESTS);
-        if left_out.is_some() {
-            tests.env(etcd::VARIABLE, etcd::WITHOUT);
-        }
-        process::run_observed(tests.arg("--no-fail-fast"), |line| totals.add(line))
-    })?;
-    let simulations = ["", "--mode raft ", "--mode paxos ", "--transactions "];
-    let simulations = simulations.map(|kind| (SIM, format!("{kind}--seeds {seeds}")));
-    // The conformance suite runs with only 10 seeds, because the simulation steps before it already run the same
-    // checks.
-    let others = [(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())];
-    for (binary, flags) in simulations.into_iter().chain(others) {
-        // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
-        let mut program = Command::new(target().join("debug").join(binary.name));
-        report.step(&format!("{} {flags}", binary.name), || {
-            process::run(program.args(flags.split(' ')))
+    let simulations = simulations(seeds);
+    let (finished, results) = mpsc::channel();
+    thread::scope(|scope| {
+        let simulations = &simulations;
+        scope.spawn(move || {
+            let mut results = simulations
+                .iter()
+                .map(|(binary, flags)| run_in_idle_time(binary, flags));
+            results.try_for_each(|result| finished.send(result)).is_ok()
+        });
+        report.step("unit and end-to-end tests", || {
+            let mut tests = cargo(&ALL_TESTS);
+            if left_out.is_some() {
+                tests.env(etcd::VARIABLE, etcd::WITHOUT);
+            }
+            process::run_observed(tests.arg("--no-fail-fast"), |line| totals.add(line))
         })?;
-    }
+        simulations.iter().try_for_each(|(binary, flags)| {
+            report.step(&format!("{} {flags}", binary.name), || {
+                let (code, output) = results.recv()??;
+                print!("{output}");
+                Ok(code)
+            })
+        })
+    })?;
     let code = report.finish();
     if let Some(reason) = left_out {
         println!("NOT RUN: the tests that need etcd ({reason}). The totals below count them as passed");
@@ -99,6 +107,31 @@ pub(crate) fn test(seeds: u64) -> Result<u8> {
         totals.passed, totals.failed, totals.ignored
     );
     Ok(code)
+}
+
+/// The simulations of `cargo xtask test`, each with its flags.
+fn simulations(seeds: u64) -> Vec<(Binary, String)> {
+    let kinds = ["", "--mode raft ", "--mode paxos ", "--transactions "];
+    let mut all = Vec::from(kinds.map(|kind| (SIM, format!("{kind}--seeds {seeds}"))));
+    // Runs with slot moves are short, and a rare order of events needs more of them.
+    all.push((SIM, format!("--moves --seeds {}", seeds * 5)));
+    // The conformance suite runs with only 10 seeds, because the simulations before it already run the same checks.
+    all.extend([(CONFORMANCE, "--seeds 10".into()), (MUTANTS, "--quick".into())]);
+    all
+}
+
+/// Runs a simulation at the lowest priority, and returns its exit code and output. Many other tests wait for timers,
+/// so simulations can use the idle cores without delaying those tests.
+fn run_in_idle_time(binary: &Binary, flags: &str) -> Result<(u8, String)> {
+    let log = tempfile::NamedTempFile::new()?;
+    let mut program = Command::new("nice");
+    // Run the binary directly. `cargo run` would recompile it and its dependencies with different features.
+    program.args(["-n", "19"]).arg(target().join("debug").join(binary.name));
+    program
+        .stdout(log.as_file().try_clone()?)
+        .stderr(log.as_file().try_clone()?);
+    let code = process::run(program.args(flags.split(' ')))?;
+    Ok((code, String::from_utf8_lossy(&std::fs::read(log.path())?).into_owned()))
 }
 
 /// `cargo xtask sim`

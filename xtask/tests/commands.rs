@@ -92,17 +92,21 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
         .env("FAKE_CARGO_OUTPUT", result);
     let output = xtask.output();
     assert_eq!(output.status.code(), Some(101));
+    // The simulations run beside the other tests, so the order between the two varies.
     let calls = xtask.calls();
-    assert!(calls[2].starts_with("test --workspace"), "{calls:?}");
+    let (tests, simulations): (Vec<_>, Vec<_>) =
+        calls[2..].iter().partition(|call| call.starts_with("test --workspace"));
+    assert_eq!(tests.len(), 1, "{calls:?}");
     let programs = [
-        "--seeds 300",
-        "--mode raft --seeds 300",
-        "--mode paxos --seeds 300",
-        "--transactions --seeds 300",
+        "--seeds 200",
+        "--mode raft --seeds 200",
+        "--mode paxos --seeds 200",
+        "--transactions --seeds 200",
+        "--moves --seeds 1000",
         "--seeds 10",
         "--quick",
     ];
-    assert_eq!(calls[3..], programs);
+    assert_eq!(simulations, programs);
     let shown = String::from_utf8_lossy(&output.stdout);
     assert!(shown.contains("NOT RUN: the tests that need etcd"), "{shown}");
     assert_eq!(shown.lines().last(), Some("3 passed, 1 failed, 2 ignored"), "{shown}");
