@@ -83,7 +83,7 @@ test("the page lists the writes that fulcrum failover report calls lost", async 
     assert.ok(lost > 0);
     assert.equal(await page.textContent("#fact-lost"), lost.toLocaleString("en-US"));
   });
-  await shows(page, ".result small", /counts losses from certificates/);
+  await shows(page, ".result small", /record lost writes in loss certificates/);
   await page.waitForSelector(".certificate .entries li:not(.never)");
   await shows(page, '[data-lane="feed"] .loss', /paused \d\.\d s, [1-9]\d* writes? lost/);
   await shows(page, '[data-lane="orders"]', /paused \d\.\d s, no write lost/);
