@@ -385,7 +385,7 @@ impl BackupService {
     }
 
     /// Describes the saved keyspaces, each with the groups whose snapshots hold slots. `before` is the map from before
-    /// the cut. Returns `None` if a slot is missing or is held twice.
+    /// the cut. Returns `None` if a slot is missing or is held twice, or if a group outside the cut has got slots.
     ///
     /// Fails if the set of keyspaces changed during the cut. A keyspace created during the cut would be missing from
     /// the backup, although one transaction could write both to it and to a saved keyspace.
@@ -404,6 +404,15 @@ impl BackupService {
         }
         let mut keyspaces = Vec::new();
         for (old, new) in old.into_iter().zip(new) {
+            // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
+            // that the snapshots hold only in part, although the source's snapshot still holds those slots.
+            let may_have_adopted = |at: Participant| {
+                let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
+                !cut.points.contains_key(&at) && (has_moved || owns_slots(&after, at))
+            };
+            if after.participants_of(new.id).any(may_have_adopted) {
+                return Ok(None);
+            }
             let is_still = old.scaling.current.is_none() && new.scaling.current.is_none() && old.slots == new.slots;
             let points = cut.points.iter().filter(|(at, _)| at.keyspace == old.id);
             let snapshots = points.map(|(at, point)| async move {

@@ -354,3 +354,29 @@ async fn a_group_without_slots_is_not_saved_and_needs_no_primary() {
         groups.silent.lock().unwrap().push(destination);
     }
 }
+
+#[tokio::test]
+async fn a_cut_is_useless_if_a_group_outside_it_gets_slots_meanwhile() {
+    let (service, _) = service(None).await;
+    let before = service.store.load_map().await.unwrap();
+    let (cut, _) = service.cut_once(CutId(1), &[]).await.unwrap().unwrap();
+    begin_scale(&service).await;
+    let is_usable = async || service.saved_keyspaces(&cut, &before, &[]).await.unwrap().is_some();
+    assert!(is_usable().await, "the new group has no slots yet");
+
+    let map = service.store.load_map().await.unwrap();
+    let keyspace = map.keyspace_by_name("orders").unwrap();
+    let record = keyspace.assignment().unwrap().record;
+    let seal = fulcrum_types::Seal {
+        round: record.round,
+        slots: record.remaining,
+        ..Default::default()
+    };
+    let decide = fulcrum_types::MoveChange::Decide(Box::new(seal));
+    service
+        .store
+        .change_move(&map, keyspace.id, record.id, record.round, &decide)
+        .await
+        .unwrap();
+    assert!(!is_usable().await);
+}

@@ -23,7 +23,7 @@ use fulcrum_checker::{Element, Step as Did, Transaction, TransactionKey, Transac
 use fulcrum_common::ClusterMap;
 use fulcrum_two_phase::cut::{Asks, Cutting, Unsettled, Verdicts};
 use fulcrum_types::{
-    Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, Observed, Operation,
+    Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, GroupId, Observed, Operation,
     Participant, RequestError, SlotSet, Versioned,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +89,8 @@ struct CutReadState {
     found: BTreeMap<TransactionKey, Versioned>,
     /// The slots that each group's snapshot holds.
     slots: BTreeMap<Participant, SlotSet>,
+    /// Whether a group outside the cut may have adopted slots during the cut. The router discards such a cut.
+    misses_an_owner: bool,
 }
 
 impl CutReadState {
@@ -142,6 +144,21 @@ impl Backups {
 }
 
 impl World {
+    /// Whether a group outside a cut owns slots, or has taken part in a move since the cut began. The simulation removes
+    /// retired groups at once, so a group that was both created and removed since then counts too.
+    fn misses_an_owner(&self, cut: &Cut) -> bool {
+        let (before, after) = (&self.transactions.backups.map, &self.plan.map);
+        let may_have_adopted = |at: Participant| {
+            let (old, new) = (&before.keyspaces()[&at.keyspace], &after.keyspaces()[&at.keyspace]);
+            let has_moved = old.scaling.last_move(at.group) != new.scaling.last_move(at.group);
+            !cut.points.contains_key(&at) && (has_moved || !new.slots.set_of(at.group).is_empty())
+        };
+        let is_known = |map: &ClusterMap, group: &GroupId| map.groups().contains_key(group) || map.is_removed(*group);
+        let mut groups = (1..).map(GroupId).take_while(|group| is_known(after, group));
+        after.transactional_groups().any(may_have_adopted)
+            || groups.any(|group| !is_known(before, &group) && after.is_removed(group))
+    }
+
     pub(super) fn plan_backup(&mut self) {
         let pause = self.transactions.backups.rng.range(50 * MS, 500 * MS);
         self.plan_step(self.now + pause, TransactionSimEvent::Backup);
@@ -263,6 +280,7 @@ impl World {
                     verdicts: Verdicts::default(),
                     found: BTreeMap::new(),
                     slots: BTreeMap::new(),
+                    misses_an_owner: self.plan.moves.is_some() && self.misses_an_owner(&cut),
                     cut,
                 });
                 self.read_on(began, reading);
@@ -285,10 +303,12 @@ impl World {
                 let is_outdated = map.version() < self.plan.map.version();
                 match reading.verdicts.missing(&reading.cut, &page, 2) {
                     Ok(asks) => reading.look_ups = asks,
-                    // The cut omits the transaction's home group, which had no primary or is new. No other group can
-                    // tell whether the cut contains the transaction.
-                    Err(Unsettled::Outside { .. })
-                        if is_outdated || reading.cut.points.len() < self.plan.groups.len() =>
+                    // The cut omits the transaction's home group, which had no primary, is new or was removed. No
+                    // other group can tell whether the cut contains the transaction, so the backup fails.
+                    Err(Unsettled::Outside { home, .. })
+                        if is_outdated
+                            || map.is_removed(home.group)
+                            || reading.cut.points.len() < self.plan.groups.len() =>
                     {
                         self.record.reached("cut without a home group that it needs");
                         return self.release_cut(reading.cut);
@@ -356,7 +376,8 @@ impl World {
             };
             return self.ask_of_cut(began, reading, (at, read));
         }
-        if self.plan.moves.is_some() && !reading.holds_each_slot_once(&self.transactions.backups.map) {
+        let is_whole = || reading.holds_each_slot_once(&self.transactions.backups.map) && !reading.misses_an_owner;
+        if self.plan.moves.is_some() && !is_whole() {
             self.record.reached("cut between two owners of a slot");
             return self.release_cut(reading.cut);
         }
