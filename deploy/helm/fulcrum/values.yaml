@@ -96,7 +96,7 @@ shardNode:
   resize:
     # -- Runs hooks if an upgrade changes `shardNode.replicas`. They use the certificate and the token of `helm test`
     hooks: true
-    # -- Time limit for draining the nodes, in seconds. `helm upgrade --timeout` must allow as much
+    # -- Time limit for draining the nodes, in seconds. `helm upgrade --timeout` must be at least as long
     drainSeconds: 3600
     # -- Number of shard-nodes before this upgrade, for tools that render the chart without access to the cluster. Ignored if Helm can read the StatefulSet
     from: 0
