@@ -15,7 +15,7 @@ use bytes::Bytes;
 use std::time::Duration;
 
 /// Version of a key. It increases with every write of the key and never recurs. It is the index of the log entry that
-/// wrote the key, plus the group's version base. The base is 0 until the group adopts slots.
+/// wrote the key, plus the group's version base. The base is 0 until slots move to the group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version(pub u64);
 
