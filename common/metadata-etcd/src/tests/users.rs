@@ -89,15 +89,17 @@ async fn etcd_with_users_rejects_missing_and_wrong_passwords() {
 #[tokio::test]
 async fn an_expired_token_is_renewed() {
     let folder = tempfile::tempdir().unwrap();
-    let tokens = signed_tokens(folder.path(), "1s");
+    // etcd rounds the expiry of a token down to a whole second. With a ttl of 1 s, a new token could therefore expire
+    // before its first use.
+    let tokens = signed_tokens(folder.path(), "2s");
     let Some(etcd) = guarded(&["--auth-token", &tokens]).await else {
         return;
     };
     let store = right(&etcd);
     let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
-    // Wait 2.1 s so that the token has certainly expired. JWT expiry times have a resolution of 1 s.
+    // Wait 3.1 s so that the token has certainly expired. Older versions of etcd accept a token for 1 s longer.
     calls_succeed_with_stale_tokens(&store, &etcd, lease, async || {
-        tokio::time::sleep(Duration::from_millis(2100)).await;
+        tokio::time::sleep(Duration::from_millis(3100)).await;
     })
     .await;
 }
