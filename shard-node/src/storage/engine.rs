@@ -8,6 +8,7 @@ use super::checkpoint::Checkpoint;
 use super::directory::{Directory, is_full};
 use super::disk::DiskOptions;
 use super::error::StorageError;
+use super::pace::Urgency;
 use crate::disk::DiskSpace;
 use bytes::Bytes;
 use fulcrum_common::open_files;
@@ -22,7 +23,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// A checkpoint waits while a tree has this many unmerged runs of tables. Each run makes reads slower.
-const RUNS_MAX: usize = 16;
+const RUNS_MAX: usize = 20;
+/// Merges run at full speed once a tree has this many unmerged runs.
+const RUNS_URGENT: usize = 8;
 /// Size of the tables that a full compaction writes, in bytes.
 const TABLE_BYTES: u64 = 64_000_000;
 
@@ -37,6 +40,8 @@ pub(super) struct Engine {
     pinned: Mutex<Vec<Weak<SeqNo>>>,
     /// The first error of a storage thread.
     failure: OnceLock<StorageError>,
+    pub(super) checkpoint_urgency: Urgency,
+    pub(super) merge_urgency: Urgency,
     pub(super) directory: Directory,
 }
 
@@ -48,12 +53,17 @@ impl Engine {
         let files = Arc::new(DescriptorTable::new(open_files::for_tables()));
         // Tables on the two upper levels are soon rewritten, so compressing them would waste CPU time.
         let compression = [CompressionType::None, CompressionType::None, CompressionType::Lz4];
+        // Both kinds of work are urgent during recovery.
+        let (checkpoint_urgency, merge_urgency) = (Urgency::default(), Urgency::default());
+        checkpoint_urgency.raise();
+        merge_urgency.raise();
         let mut trees = Vec::new();
         for space in Space::ALL {
             let path = directory.tree(space);
             let config = Config::new(&path, next.clone(), visible.clone())
                 .use_cache(cache.clone())
                 .use_descriptor_table(Some(files.clone()))
+                .with_compaction_filter_factory(Some(Arc::new(merge_urgency.clone())))
                 .data_block_compression_policy(CompressionPolicy::new(compression));
             // `lsm-tree` panics on some kinds of damaged files. Catching the panic is safe, because the engine has not
             // started any work yet.
@@ -70,6 +80,8 @@ impl Engine {
             visible,
             pinned: Mutex::default(),
             failure: OnceLock::new(),
+            checkpoint_urgency,
+            merge_urgency,
             directory,
         })
     }
@@ -87,7 +99,9 @@ impl Engine {
                 return Ok(());
             }
             let mut tables = self.tree(space).ingestion()?;
+            let mut pacer = self.checkpoint_urgency.pacer();
             for (key, value) in changes {
+                pacer.pace();
                 match value {
                     Some(value) => tables.write(&key[..], value)?,
                     None => tables.write_tombstone(&key[..])?,
@@ -101,9 +115,14 @@ impl Engine {
         Checkpoint { through, versions }.store(&self.directory)
     }
 
-    /// Whether merges have fallen so far behind that the next checkpoint must wait.
-    pub(super) fn has_too_many_runs(&self) -> bool {
-        self.trees.iter().any(|tree| tree.l0_run_count() >= RUNS_MAX)
+    /// Returns whether merges have fallen so far behind that the next checkpoint must wait. Makes them urgent well
+    /// before that.
+    pub(super) fn merges_lag(&self) -> bool {
+        let runs = self.trees.iter().map(AbstractTree::l0_run_count).max().unwrap_or(0);
+        if runs >= RUNS_URGENT {
+            self.merge_urgency.raise();
+        }
+        runs >= RUNS_MAX
     }
 
     /// Runs the most urgent merge of each tree. Returns whether any tree needed one.

@@ -57,6 +57,7 @@ mod journal;
 mod keys;
 mod log;
 mod memory;
+mod pace;
 mod reclaim;
 mod record;
 mod snapshot;

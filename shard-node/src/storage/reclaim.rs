@@ -17,6 +17,7 @@
 use super::backend::Space;
 use super::engine::Engine;
 use super::error::StorageError;
+use super::pace::Urgency;
 use bytes::Bytes;
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::Mono;
@@ -70,11 +71,15 @@ pub(super) struct Reclaimer {
 
 /// Sends work to the [`Reclaimer`].
 #[derive(Clone)]
-pub(super) struct ReclaimerHandle(Sender<ReclaimJob>);
+pub(super) struct ReclaimerHandle {
+    jobs: Sender<ReclaimJob>,
+    urgency: Urgency,
+}
 
 impl Reclaimer {
     pub(super) fn start(engine: Arc<Engine>, compact_after: Duration) -> std::io::Result<Self> {
         let (jobs, inbox) = channel();
+        let urgency = engine.merge_urgency.clone();
         let worker = Worker {
             engine,
             compact_after,
@@ -86,7 +91,7 @@ impl Reclaimer {
             .name("storage-reclaimer".into())
             .spawn(move || worker.run(&inbox))?;
         Ok(Self {
-            handle: ReclaimerHandle(jobs),
+            handle: ReclaimerHandle { jobs, urgency },
             thread: Some(thread),
         })
     }
@@ -97,6 +102,14 @@ impl Reclaimer {
 }
 
 impl ReclaimerHandle {
+    /// Sends a job that must not wait for a slow merge. Returns false if the thread has ended.
+    fn send_urgent(&self, job: ReclaimJob) -> bool {
+        let is_sent = self.jobs.send(job).is_ok();
+        // Raise the flag second. The thread clears it only before it looks for jobs.
+        self.urgency.raise();
+        is_sent
+    }
+
     pub(super) fn discard(&self, space: Space, start: Bytes, end: Bytes) -> Discarded {
         let done = Discarded::default();
         let job = ReclaimJob::Discard {
@@ -105,19 +118,23 @@ impl ReclaimerHandle {
             end,
             done: done.clone(),
         };
-        self.0.send(job).map_or_else(|_| Discarded::at_once(), |()| done)
+        if self.send_urgent(job) {
+            done
+        } else {
+            Discarded::at_once()
+        }
     }
 
     /// Requests merges after a checkpoint. With `compact`, also requests the compaction that frees disk space.
     pub(super) fn tables_added(&self, compact: bool) {
         // Ignore a failed send: the reclaimer thread ends only when the backend is closed.
-        let _ = self.0.send(ReclaimJob::Merge { compact });
+        let _ = self.jobs.send(ReclaimJob::Merge { compact });
     }
 }
 
 impl Drop for Reclaimer {
     fn drop(&mut self) {
-        let _ = self.handle.0.send(ReclaimJob::Stop);
+        self.handle.send_urgent(ReclaimJob::Stop);
         if let Some(thread) = self.thread.take() {
             // Ignore the join result. If the reclaimer thread panicked, `Engine::guard` has already recorded the panic.
             let _ = thread.join();
@@ -175,12 +192,17 @@ impl Worker {
             .take_if(|due| *due <= SystemClock.now().mono)
             .is_some()
         {
+            // An operator may be waiting for the disk space.
+            self.engine.merge_urgency.raise();
             for space in Space::ALL {
                 self.change(|engine| engine.merge_all(space, COMPACTED_BYTES_MAX));
             }
             tracing::info!("compacted the tables after the removal of replicas");
         }
         self.merging = self.change(Engine::merge);
+        if !self.merging {
+            self.engine.merge_urgency.clear();
+        }
     }
 
     /// Changes the tables, and returns whether they changed. After a failure, the next batch reports the error.

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// Interval at which a thread checks whether a slower thread has caught up.
 const POLL: Duration = Duration::from_millis(2);
+/// A checkpoint runs at full speed once later batches fill the journal to its limit divided by this number.
+const URGENT_SHARE: u64 = 8;
 
 /// Work for the journal's thread. The queue stays short, because a store has at most one batch and one checkpoint in
 /// flight.
@@ -159,7 +161,7 @@ fn recover(directory: Directory, options: DiskOptions) -> Result<(Arc<Engine>, J
     journal.sync_all().map_err(failed)?;
     engine.guard(|| {
         // Every failed start can add a run of tables, and a tree cannot store more than 255 runs.
-        while engine.has_too_many_runs() && engine.merge()? {}
+        while engine.merges_lag() && engine.merge()? {}
         engine.checkpoint(&changes, journal.last())
     })?;
     journal.clear().map_err(failed)?;
@@ -194,6 +196,8 @@ impl JournalWriter {
                 Job::Free(changes) => self.send(CheckpointJob::Free(changes)),
             }
         }
+        // The node is stopping, and waits for the running checkpoint.
+        self.engine.checkpoint_urgency.raise();
         self.journal
     }
 
@@ -203,6 +207,9 @@ impl JournalWriter {
             self.bytes >= self.bytes_max && self.finished.load(Ordering::Acquire) < self.begun
         });
         self.bytes += batch.footprint();
+        if self.bytes >= self.bytes_max / URGENT_SHARE {
+            self.engine.checkpoint_urgency.raise();
+        }
         let mut result = self.attempt(|journal| journal.append(batch));
         let written = SystemClock.now().mono;
         let sync = (sync && result.is_ok()).then(|| {
@@ -222,6 +229,7 @@ impl JournalWriter {
         // If the switch to the other journal file fails, skip the checkpoint. The next batch reports the error.
         if self.attempt(Journal::switch).is_ok() {
             self.bytes = 0;
+            self.engine.checkpoint_urgency.clear();
             self.begun += 1;
             let through = self.journal.last();
             self.send(CheckpointJob::Write {
@@ -273,7 +281,7 @@ impl CheckpointWriter {
 
     fn write(&self, changes: &Batch, through: u64) -> Result<(), StorageError> {
         let engine = &self.engine;
-        wait_while(engine, || engine.has_too_many_runs());
+        wait_while(engine, || engine.merges_lag());
         engine.guard(|| engine.checkpoint(changes, through))
     }
 }
