@@ -28,7 +28,8 @@ const BATCHES: [&str; 6] = [
 
 /// Rare and large fields of very frequent messages. They are boxed, so that they do not increase the size of every
 /// message.
-const BOXED: [&str; 9] = [
+const BOXED: [&str; 10] = [
+    ".fulcrum.v1.Receipt.quorum",
     ".fulcrum.v1.PipelineAnswer.answer.error",
     ".fulcrum.v1.TransactionAnswer.answer.error",
     ".fulcrum.internal.v1.Request.operation.transaction",

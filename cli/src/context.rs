@@ -1,13 +1,13 @@
 //! State shared by all commands: global options, client, session file and output functions.
 
-use crate::args::{Global, KeyArgs, Output, ReadArgs};
+use crate::args::{CausalArgs, Global, KeyArgs, Output, ReadArgs};
 use crate::exit::{CliError, Exit};
 use crate::follow;
 use crate::output_file;
-use crate::render::{Paint, json_text, receipt_line};
+use crate::render::{Paint, json_text, read_receipt_line, write_receipt_line};
 use crate::value::Encoding;
 use bytes::Bytes;
-use fulcrum_client::{Client, Config, Get, Keyspace, Session, Tls, Token};
+use fulcrum_client::{Client, Config, Get, Keyspace, Scan, Session, Tls, Token};
 use fulcrum_types::Receipt;
 use serde_json::Value;
 use std::io::{self, IsTerminal, Read, Write};
@@ -124,15 +124,24 @@ impl Context {
         print(&format!("{}\n", json_text(value, true)))
     }
 
-    /// Prints a receipt to standard error, which keeps it out of piped output. Prints only in text mode, and only on a
-    /// terminal or with `-v`.
+    /// Prints the receipt of a read to standard error, which keeps it out of piped output. Prints only in text mode,
+    /// and only on a terminal or with `-v`.
     pub fn show_receipt(&self, receipt: &Receipt) {
+        self.show_detail(&read_receipt_line(receipt));
+    }
+
+    /// Like [`Self::show_receipt`], for a write.
+    pub fn show_write_receipt(&self, receipt: &Receipt) {
+        self.show_detail(&write_receipt_line(receipt));
+    }
+
+    fn show_detail(&self, line: &str) {
         if self.json() || !(self.global.verbose > 0 || io::stderr().is_terminal()) {
             return;
         }
         let paint = Paint::for_stderr();
         // Ignore the error: if standard error is closed, there is no way to report it.
-        let _ = writeln!(io::stderr(), "{}", paint.dim(&receipt_line(receipt)));
+        let _ = writeln!(io::stderr(), "{}", paint.dim(line));
     }
 }
 
@@ -162,7 +171,27 @@ pub fn at_levels<'a>(get: Get<'a>, read: &ReadArgs) -> Get<'a> {
         Some(level) => get.at(level),
         None => get,
     };
+    let get = read.read_quorum.into_iter().fold(get, Get::quorum);
     read.accept.iter().fold(get, |get, level| get.or_at(*level))
+}
+
+/// Applies the consistency levels from the command line to a scan.
+pub fn scan_at_levels(scan: Scan, read: &ReadArgs) -> Scan {
+    let scan = read.level.into_iter().fold(scan, Scan::at);
+    let scan = read.read_quorum.into_iter().fold(scan, Scan::quorum);
+    read.accept.iter().copied().fold(scan, Scan::or_at)
+}
+
+impl CausalArgs {
+    /// Applies these options to a put or delete.
+    pub fn apply<'a>(&self, write: fulcrum_client::Write<'a>) -> fulcrum_client::Write<'a> {
+        let write = self.write_quorum.into_iter().fold(write, fulcrum_client::Write::quorum);
+        match &self.context {
+            Some(context) => write.context(context.clone()),
+            None if self.blind => write.blind(),
+            None => write,
+        }
+    }
 }
 
 impl KeyArgs {

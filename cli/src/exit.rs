@@ -33,6 +33,8 @@ pub enum Exit {
     Violation = 8,
     /// Every attempt of a transaction was aborted. Nothing was applied.
     Aborted = 9,
+    /// The key has siblings: several values that were written concurrently.
+    Conflict = 10,
     /// Ctrl-C or SIGTERM stopped the command before it was done.
     Interrupted = 130,
 }
@@ -50,6 +52,7 @@ Exit codes:
   7  some records of an import were malformed or rejected; the others were written
   8  the demo or a lab scenario found a broken guarantee
   9  a transaction was aborted at every attempt; nothing was applied
+  10  the key has siblings: several values that were written concurrently
   130  stopped by Ctrl-C or SIGTERM; the error states what was left behind";
 
 /// Why a command failed.
@@ -163,6 +166,7 @@ fn exit_of(error: &Error) -> Exit {
         Error::Unreachable { .. } => Exit::Unreachable,
         Error::Config { .. } => Exit::Usage,
         Error::GaveUp { .. } => Exit::Aborted,
+        Error::Conflict(_) => Exit::Conflict,
         Error::Request(RequestError::DeadlineExceeded | RequestError::Unreachable { .. }) => Exit::Unreachable,
         other if other.action() == ErrorAction::CheckOutcome => Exit::Unknown,
         _ => Exit::Failed,
@@ -171,6 +175,9 @@ fn exit_of(error: &Error) -> Exit {
 
 fn remedy_of(error: &Error) -> Option<String> {
     match error {
+        Error::Unknown { write, .. } if !write.can_be_looked_up() => {
+            Some(format!("fulcrum get {} {}", write.keyspace(), shell_word(write.key())))
+        }
         Error::Unknown { write, .. } => {
             let key = write.idempotency();
             Some(format!(
@@ -196,6 +203,7 @@ fn remedy_of(error: &Error) -> Option<String> {
         Error::Request(
             RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
+            | RequestError::NoQuorum { .. }
             | RequestError::Fenced
             | RequestError::NotReady,
         ) => Some("run `fulcrum status` to see which replicas are missing".to_owned()),
@@ -231,7 +239,7 @@ fn remedy_of_abort(last: &RequestError) -> Option<String> {
 }
 
 /// Quotes a key for a shell. Keys that are not printable text are given in hexadecimal.
-fn shell_word(key: &[u8]) -> String {
+pub(crate) fn shell_word(key: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._:+-{}@".contains(byte);
     match std::str::from_utf8(key) {
         Ok(text) if !key.is_empty() && key.iter().all(plain) && !text.starts_with('-') => text.to_owned(),
@@ -356,6 +364,7 @@ mod tests {
             Exit::Partial,
             Exit::Violation,
             Exit::Aborted,
+            Exit::Conflict,
             Exit::Interrupted,
         ] {
             assert!(EXIT_CODES.contains(&format!("\n  {}  ", exit as u8)), "{exit:?}");

@@ -117,6 +117,7 @@ async fn carry_out(cli: Cli) -> CommandResult {
         Command::Put(args) => commands::put::run(&context, &args).await,
         Command::Delete(args) => commands::delete::run(&context, &args).await,
         Command::Cas(args) => commands::cas::run(&context, &args).await,
+        Command::Increment(args) => commands::increment::run(&context, &args).await,
         Command::Scan(args) => commands::scan::run(&context, &args).await,
         Command::Watch(args) => commands::watch::run(&context, &args).await,
         Command::Txn(command) => commands::txn::run(&context, &command).await,

@@ -3,13 +3,15 @@
 //! The writes are unconditional, so a write with an unknown outcome can be retried safely. If several records have the
 //! same key, the last one wins, because a key is never in two concurrent batches. Records arrive through a bounded
 //! channel, which applies backpressure to the sender and limits memory.
+//!
+//! In a leaderless keyspace, a record replaces all values of its key. [`LoadedValues`] describes siblings and counters.
 
 use crate::records::KeyValueRecord;
 use bytes::Bytes;
-use fulcrum_client::{BatchWriteResult, Error, Keyspace};
+use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
 use fulcrum_common::clock::{Clock, SystemClock};
-use fulcrum_types::{Condition, ErrorAction, Mono, Mutation, RequestError, WriteOp, WriteOutcome};
-use std::collections::{HashSet, VecDeque};
+use fulcrum_types::{Conflicts, ErrorAction, Level, MAX_SIBLINGS, Mono, Mutation, RequestError, WriteOp, WriteOutcome};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -50,6 +52,32 @@ pub struct LoadOptions {
     pub batch: usize,
     /// Maximum number of batches in flight.
     pub parallel: usize,
+    /// How the records are stored.
+    pub values: LoadedValues,
+}
+
+/// How the loader stores records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadedValues {
+    /// Each key gets one value: that of its last record.
+    Single,
+    /// Consecutive records with the same key become siblings.
+    Siblings,
+    /// The loader reads each counter, and increments it by the difference to the record. It does not retry a failed
+    /// increment.
+    Counters,
+}
+
+impl LoadedValues {
+    /// Returns the choice that keeps all records of a keyspace with these options.
+    #[must_use]
+    pub fn of(options: &KeyspaceOptions) -> Self {
+        match options.conflicts {
+            Conflicts::Siblings if !options.mode.is_ordered() => Self::Siblings,
+            Conflicts::Counter if !options.mode.is_ordered() => Self::Counters,
+            _ => Self::Single,
+        }
+    }
 }
 
 /// A record that could not be written.
@@ -81,7 +109,10 @@ pub async fn load(
     observe: impl Fn(&BatchAttempt<'_>) + Send + Sync + 'static,
     stop: impl Fn(&RejectedRecord) -> bool,
 ) -> LoadResult {
-    let batches = Arc::new(Batches::new(source, options.batch));
+    let batches = Arc::new(Batches {
+        keeps_siblings: options.values == LoadedValues::Siblings,
+        ..Batches::new(source, options.batch)
+    });
     let observe: Observe = Arc::new(observe);
     let refused: Arc<Mutex<VecDeque<RejectedRecord>>> = Arc::default();
     let mut workers = JoinSet::new();
@@ -91,9 +122,12 @@ pub async fn load(
         workers.spawn(async move {
             let batch = batches.next().await;
             let keys: Vec<Bytes> = batch.iter().map(|numbered| numbered.record.key.clone()).collect();
-            let written = write(&keyspace, batch, &observe, &refused).await;
+            let (at_end, mut count) = (batch.is_empty(), 0);
+            for (kind, records) in requests(batch, options.values, &refused) {
+                count += write(&keyspace, kind, records, &observe, &refused).await;
+            }
             batches.release(&keys);
-            written
+            BatchProgress { count, at_end }
         });
     };
     (0..options.parallel).for_each(|_| begin(&mut workers));
@@ -125,6 +159,8 @@ struct Batches {
     source: tokio::sync::Mutex<RecordSource>,
     /// Maximum number of records per batch.
     most: usize,
+    /// Whether consecutive records with the same key stay in one batch, even if the batch then exceeds its limits.
+    keeps_siblings: bool,
     /// Keys of the batches in flight.
     in_flight: Mutex<HashSet<Bytes>>,
     released: Notify,
@@ -141,6 +177,7 @@ impl Batches {
         Self {
             source: tokio::sync::Mutex::new(RecordSource { records, held: None }),
             most,
+            keeps_siblings: false,
             in_flight: Mutex::default(),
             released: Notify::new(),
         }
@@ -155,15 +192,16 @@ impl Batches {
         let mut source = self.source.lock().await;
         let mut batch: Vec<NumberedRecord> = Vec::with_capacity(self.most);
         let mut bytes = 0;
-        while batch.len() < self.most {
+        while batch.len() < self.most + if self.keeps_siblings { MAX_SIBLINGS } else { 0 } {
             let next = match source.held.take() {
                 Some(held) => Some(held),
                 None => source.records.recv().await,
             };
             let Some(next) = next else { break };
             bytes += next.record.bytes();
-            let is_full = bytes > BATCH_BYTES;
-            if !batch.is_empty() && (is_full || self.is_in_flight(&next.record.key)) {
+            let is_full = bytes > BATCH_BYTES || batch.len() >= self.most;
+            let is_sibling = self.keeps_siblings && batch.last().is_some_and(|last| last.record.key == next.record.key);
+            if !batch.is_empty() && !is_sibling && (is_full || self.is_in_flight(&next.record.key)) {
                 source.held = Some(next);
                 break;
             }
@@ -210,20 +248,92 @@ struct BatchProgress {
     at_end: bool,
 }
 
+/// What a request does with its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WriteKind {
+    Replace,
+    AddSiblings,
+    SetCounters,
+}
+
+/// Divides a batch into requests, which must be sent in this order. Adds invalid counters to `refused`.
+///
+/// The siblings of a key need separate requests, because a group stores one sibling per idempotency key.
+fn requests(
+    batch: Vec<NumberedRecord>,
+    values: LoadedValues,
+    refused: &Mutex<VecDeque<RejectedRecord>>,
+) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
+    match values {
+        LoadedValues::Single => vec![(WriteKind::Replace, batch)],
+        LoadedValues::Siblings => {
+            let mut requests = vec![(WriteKind::Replace, Vec::new())];
+            let mut earlier: HashMap<Bytes, usize> = HashMap::new();
+            for numbered in batch {
+                let place = earlier.entry(numbered.record.key.clone()).or_default();
+                if *place == requests.len() {
+                    requests.push((WriteKind::AddSiblings, Vec::new()));
+                }
+                requests[*place].1.push(numbered);
+                *place += 1;
+            }
+            requests
+        }
+        LoadedValues::Counters => {
+            let is_counter =
+                |one: &NumberedRecord| number(&one.record.value).is_some() && one.record.expires_at_ms == 0;
+            let (counters, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(is_counter);
+            let reason =
+                "a counter must be a decimal 64-bit integer without an expiry time; the record was not written";
+            let rejected = others.iter().map(|numbered| RejectedRecord {
+                line: numbered.line,
+                error: Error::Request(RequestError::Invalid { reason: reason.into() }),
+            });
+            refused.lock().unwrap_or_else(PoisonError::into_inner).extend(rejected);
+            vec![(WriteKind::SetCounters, counters)]
+        }
+    }
+}
+
+fn number(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// Increments each counter by the difference between its record and its current value.
+async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
+    let keys = batch.iter().map(|numbered| &numbered.record.key);
+    let found = keyspace.batch_get(keys).at(Level::Session).await?;
+    let mut current: HashMap<&Bytes, i64> = HashMap::new();
+    let mut increments = Vec::new();
+    for (NumberedRecord { record, .. }, found) in batch.iter().zip(found.items) {
+        let found = found.map_err(Error::Request)?.and_then(|found| number(&found.value));
+        let wanted = number(&record.value).unwrap_or(0);
+        let before = current.insert(&record.key, wanted).or(found).unwrap_or(0);
+        let by = wanted.wrapping_sub(before);
+        increments.push(WriteOp::new(record.key.clone(), Mutation::Increment { by }));
+    }
+    keyspace.batch_write(increments).await
+}
+
+/// Sends one request and retries its failed records. Returns the number of records written.
 async fn write(
     keyspace: &Keyspace,
+    kind: WriteKind,
     mut batch: Vec<NumberedRecord>,
     observe: &Observe,
     refused: &Mutex<VecDeque<RejectedRecord>>,
-) -> BatchProgress {
-    let at_end = batch.is_empty();
+) -> u64 {
     let mut count = 0;
     for round in 1.. {
         if batch.is_empty() {
             break;
         }
         let began = SystemClock.now().mono;
-        let answer = keyspace.batch_write(batch.iter().map(put)).await;
+        let answer = match kind {
+            WriteKind::Replace => keyspace.batch_write(batch.iter().map(put)).await,
+            WriteKind::AddSiblings => keyspace.batch_write(batch.iter().map(put)).blind().await,
+            WriteKind::SetCounters => set_counters(keyspace, &batch).await,
+        };
         let ended = SystemClock.now().mono;
         observe(&BatchAttempt {
             began,
@@ -232,7 +342,7 @@ async fn write(
             answer: &answer,
         });
         let sent = batch.len() as u64;
-        let (again, lost) = sort_out(batch, answer, round < ROUNDS);
+        let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind != WriteKind::SetCounters);
         count += sent - (again.len() + lost.len()) as u64;
         refused.lock().unwrap_or_else(PoisonError::into_inner).extend(lost);
         batch = again;
@@ -240,19 +350,16 @@ async fn write(
             tokio::time::sleep(PAUSE * round).await;
         }
     }
-    BatchProgress { count, at_end }
+    count
 }
 
 fn put(numbered: &NumberedRecord) -> WriteOp {
     let value = numbered.record.value.clone();
-    WriteOp {
-        key: numbered.record.key.clone(),
-        condition: Condition::None,
-        mutation: match numbered.record.expires_at_ms {
-            0 => Mutation::Put { value, ttl: None },
-            expires_at_ms => Mutation::PutUntil { value, expires_at_ms },
-        },
-    }
+    let mutation = match numbered.record.expires_at_ms {
+        0 => Mutation::Put { value, ttl: None },
+        expires_at_ms => Mutation::PutUntil { value, expires_at_ms },
+    };
+    WriteOp::new(numbered.record.key.clone(), mutation)
 }
 
 /// Returns the records to retry, and the records that have failed permanently.
@@ -284,12 +391,16 @@ fn sort_out(
 }
 
 fn worth_repeating(error: &Error) -> bool {
-    // Do not retry if the cluster is unreachable or the group lacks replicas or a majority. The client has already
+    // Do not retry if the cluster is unreachable or the group lacks replicas or a quorum. The client has already
     // retried these errors until its deadline.
     !matches!(error, Error::Unreachable { .. })
         && !matches!(
             error.request_error(),
-            Some(RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. })
+            Some(
+                RequestError::NotEnoughReplicas { .. }
+                    | RequestError::NoMajority { .. }
+                    | RequestError::NoQuorum { .. }
+            )
         )
         && matches!(
             error.action(),
@@ -355,6 +466,24 @@ mod tests {
         assert!(futures::poll!(&mut third).is_pending());
         batches.release(&keys(&first));
         assert_eq!(lines(&third.await), [1, 4]);
+    }
+
+    #[tokio::test]
+    async fn siblings_stay_in_one_batch_and_are_sent_in_separate_requests() {
+        let (sender, records) = mpsc::channel(100);
+        for line in [1, 2, 2, 2, 3] {
+            sender.send(numbered(line, 1)).await.unwrap();
+        }
+        drop(sender);
+        let batches = Batches {
+            keeps_siblings: true,
+            ..Batches::new(records, 2)
+        };
+        let sent = requests(batches.next().await, LoadedValues::Siblings, &Mutex::default());
+        let sizes: Vec<_> = sent.iter().map(|(kind, records)| (*kind, records.len())).collect();
+        let added = (WriteKind::AddSiblings, 1);
+        assert_eq!(sizes, [(WriteKind::Replace, 2), added, added]);
+        assert_eq!(batches.next().await.len(), 1);
     }
 
     #[test]

@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 use fulcrum_client::{Certificate, IdempotencyKey, LostEntry};
-use fulcrum_types::{Condition, LogPosition, Version, Versioned, WriteOp};
+use fulcrum_types::{Condition, LogPosition, Mutation, Version, Versioned, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -147,6 +147,16 @@ fn done(value: Option<Versioned>, write: &LostWrite) -> Option<Versioned> {
     if !holds(&write.op.condition, current.as_ref()) {
         return value;
     }
+    if let Mutation::Increment { by } = write.op.mutation {
+        let Ok(sum) = Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), by) else {
+            return value;
+        };
+        return Some(Versioned {
+            value: sum.to_string().into(),
+            version: write.version,
+            expires_at_ms: current.map_or(0, |current| current.expires_at_ms),
+        });
+    }
     write.op.mutation.value().map(|value| Versioned {
         value: value.clone(),
         version: write.version,
@@ -168,7 +178,7 @@ fn holds(condition: &Condition, current: Option<&Versioned>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{ClientId, Epoch, GroupId, Index, Mutation, NodeId, Sequence};
+    use fulcrum_types::{ClientId, Epoch, GroupId, Index, NodeId, Sequence};
 
     const MINUTE: Duration = Duration::from_secs(60);
     const COMMON: u64 = 10;
@@ -185,6 +195,7 @@ mod tests {
             key: "k".into(),
             condition,
             mutation,
+            context: Default::default(),
         }
     }
 
@@ -306,6 +317,17 @@ mod tests {
         assert_eq!(action(writes, None, 5000), becomes("second"));
         let batch = certificate(vec![(key(1), vec![put("a"), put("b")])]);
         assert_eq!(lost_keys(&batch, false)[0].action(None, 5000, MINUTE), becomes("b"));
+    }
+
+    #[test]
+    fn lost_increments_are_added_once_unless_the_counter_was_written_since() {
+        let add = |by| op(Condition::None, Mutation::Increment { by });
+        let writes = || vec![(key(1), add(5)), (key(2), add(-2)), (key(1), add(5))];
+        assert_eq!(action(writes(), None, 5000), becomes("3"));
+        assert_eq!(action(writes(), Some(&value("10", 7)), 5000), becomes("13"));
+        assert_eq!(action(writes(), Some(&value("text", 7)), 5000), ReplayAction::Same);
+        let newer = value("11", COMMON + 1);
+        assert_eq!(action(writes(), Some(&newer), 5000), ReplayAction::WrittenSince);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::admin::Admin;
 use crate::answer::Outcome;
 use crate::backoff::Backoff;
+use crate::causal::KnownKeyspaces;
 use crate::config::Config;
 use crate::error::{Error, UnfinishedWrite};
 use crate::identity::{self, ClientIdentity, CurrentIdentity, IdempotencyKeyGuard};
@@ -46,6 +47,7 @@ pub(crate) struct ClientInner {
     pub(crate) routers: Arc<Routers>,
     pub(crate) backoff: Backoff,
     pub(crate) current_identity: CurrentIdentity,
+    pub(crate) keyspaces: KnownKeyspaces,
     pub(crate) smart: Option<SmartRouting>,
 }
 
@@ -85,6 +87,7 @@ impl Client {
             routers,
             backoff: Backoff::new(),
             current_identity: CurrentIdentity::default(),
+            keyspaces: KnownKeyspaces::default(),
             smart,
         };
         inner.open_session(until).await?;
@@ -134,16 +137,21 @@ impl ClientInner {
     /// Sends a request, directly to a shard-node if possible. Retries until the request succeeds, fails permanently or
     /// runs out of time.
     pub(crate) async fn call<Q: Unary>(&self, request: Q, until: Instant) -> Result<Q::Answer, FinalError> {
+        self.call_borrowed(&request, until).await
+    }
+
+    /// Like [`Self::call`], for a request that the caller still needs.
+    pub(crate) async fn call_borrowed<Q: Unary>(&self, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
         let mut span = self.begin(Q::SPAN);
         let result = self.call_in(&mut span, request, until).await;
         end(span, result)
     }
 
-    async fn call_in<Q: Unary>(&self, span: &mut Span, request: Q, until: Instant) -> Result<Q::Answer, FinalError> {
+    async fn call_in<Q: Unary>(&self, span: &mut Span, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
         if let Some(smart) = &self.smart
-            && let Some(route) = smart.route(&request)
+            && let Some(route) = smart.route(request)
         {
-            match smart.call(route, &request, until, span).await {
+            match smart.call(route, request, until, span).await {
                 Ok(answer) => return Ok(answer),
                 Err(DirectError::Final(final_error)) => return Err(final_error),
                 Err(DirectError::AskRouter(retries)) => {
@@ -151,7 +159,7 @@ impl ClientInner {
                 }
             }
         }
-        let retries = Retries::new(request.is_write());
+        let retries = Retries::of(request);
         self.call_router_in(span, request, until, retries).await
     }
 
@@ -162,14 +170,14 @@ impl ClientInner {
         retries: Retries,
     ) -> Result<Q::Answer, FinalError> {
         let mut span = self.begin(Q::SPAN);
-        let result = self.call_router_in(&mut span, request, until, retries).await;
+        let result = self.call_router_in(&mut span, &request, until, retries).await;
         end(span, result)
     }
 
     async fn call_router_in<Q: Unary>(
         &self,
         span: &mut Span,
-        request: Q,
+        request: &Q,
         until: Instant,
         mut retries: Retries,
     ) -> Result<Q::Answer, FinalError> {
@@ -208,19 +216,19 @@ impl ClientInner {
         }
     }
 
-    /// Sends a write under a new idempotency key. All attempts use the same idempotency key. The closure `keyed` builds
-    /// the request for a given idempotency key.
-    pub(crate) async fn write<Q: Unary>(
+    /// Sends a write under a new idempotency key. All attempts use the same idempotency key. The closure `send` sends
+    /// the request with a given idempotency key.
+    pub(crate) async fn write<A, F: Future<Output = Result<A, FinalError>>>(
         &self,
-        keyspace: &str,
+        keyspace: &Keyspace,
         key: &bytes::Bytes,
         until: Instant,
-        keyed: impl Fn(v1::IdempotencyKey) -> Q,
-    ) -> Result<(Q::Answer, Arc<IdempotencyKeyGuard>), Error> {
+        send: impl Fn(v1::IdempotencyKey) -> F,
+    ) -> Result<(A, Arc<IdempotencyKeyGuard>), Error> {
         let mut renewed = false;
         loop {
             let key_guard = Arc::new(self.next_key(until).await?);
-            match self.call(keyed(key_guard.key.into()), until).await {
+            match send(key_guard.key.into()).await {
                 Ok(answer) => return Ok((answer, key_guard)),
                 // The client id is older than the keyspace's idempotency retention, so retry with a new id. This is
                 // safe, because nothing was applied and no attempt has an unknown outcome.
@@ -230,9 +238,10 @@ impl ClientInner {
                 }
                 Err(FinalError::Unknown(reason)) => {
                     let write = UnfinishedWrite {
-                        keyspace: keyspace.to_owned(),
+                        keyspace: keyspace.name.clone(),
                         key: key.clone(),
                         key_guard,
+                        is_leaderless: keyspace.options.contexts.is_leaderless(),
                     };
                     return Err(Error::Unknown { reason, write });
                 }

@@ -1,5 +1,6 @@
 //! Client errors, and what the caller should do about them.
 
+use crate::answer::SiblingsResult;
 use crate::identity::IdempotencyKeyGuard;
 use crate::transaction::UnfinishedTransaction;
 use bytes::Bytes;
@@ -15,8 +16,12 @@ pub enum Error {
     /// A server or the client rejected the request. Nothing was applied, unless the error is [`RequestError::Unknown`].
     #[error("{0}")]
     Request(RequestError),
-    /// The deadline passed and the outcome of a write is unknown. Look it up with [`crate::Client::outcome`].
-    #[error("the write may have been applied ({reason}); look up its outcome before you retry it")]
+    /// A get found siblings: several values that were written concurrently to a key of a leaderless keyspace.
+    #[error("the key has {} siblings; merge them with `update`, or write one value with their context", .0.values.len())]
+    Conflict(Box<SiblingsResult>),
+    /// The outcome of a write is unknown. Look it up with [`crate::Client::outcome`], or read the key if the keyspace
+    /// is leaderless.
+    #[error("the write may have been applied ({reason}); {} before you retry it", .write.advice())]
     Unknown {
         /// Reason of the last failure.
         reason: String,
@@ -71,7 +76,7 @@ impl Error {
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => ErrorAction::CheckOutcome,
             Error::GaveUp { .. } => ErrorAction::RestartTransaction,
             Error::Unreachable { .. } => ErrorAction::Retry,
-            Error::Config { .. } => ErrorAction::FixRequest,
+            Error::Config { .. } | Error::Conflict(_) => ErrorAction::FixRequest,
             Error::Answer(_) => ErrorAction::Operator,
         }
     }
@@ -83,6 +88,7 @@ impl Error {
             Error::Request(error) | Error::GaveUp { last: error, .. } => error.code(),
             Error::Unknown { .. } | Error::UnknownTransaction { .. } => "UNKNOWN",
             Error::Unreachable { .. } => "UNREACHABLE",
+            Error::Conflict(_) => "CONFLICT",
             Error::Config { .. } => "CONFIG",
             Error::Answer(_) => "ANSWER",
         }
@@ -103,7 +109,7 @@ impl Error {
         match self {
             Error::Request(error) => error.action() != ErrorAction::CheckOutcome,
             Error::Unknown { .. } | Error::UnknownTransaction { .. } | Error::Answer(_) => false,
-            Error::GaveUp { .. } | Error::Unreachable { .. } | Error::Config { .. } => true,
+            Error::GaveUp { .. } | Error::Unreachable { .. } | Error::Config { .. } | Error::Conflict(_) => true,
         }
     }
 }
@@ -115,6 +121,7 @@ pub struct UnfinishedWrite {
     pub(crate) keyspace: String,
     pub(crate) key: Bytes,
     pub(crate) key_guard: Arc<IdempotencyKeyGuard>,
+    pub(crate) is_leaderless: bool,
 }
 
 impl UnfinishedWrite {
@@ -126,6 +133,20 @@ impl UnfinishedWrite {
             keyspace: keyspace.into(),
             key,
             key_guard: Arc::new(IdempotencyKeyGuard::elsewhere(idempotency)),
+            is_leaderless: false,
+        }
+    }
+
+    /// False if the client knows that the keyspace is leaderless. Such a keyspace stores no outcomes.
+    #[must_use]
+    pub fn can_be_looked_up(&self) -> bool {
+        !self.is_leaderless
+    }
+
+    fn advice(&self) -> &'static str {
+        match self.is_leaderless {
+            true => "read the key",
+            false => "look up its outcome",
         }
     }
 

@@ -1,17 +1,17 @@
-//! A handle to one keyspace, and its requests.
+//! A handle to one keyspace, and its reads. The module `write` has the requests that change keys.
 //!
 //! Request builders start from the handle's defaults. Awaiting a request sends it.
 
-use crate::answer::{BatchGetResult, BatchWriteResult, GetResult, WriteResult};
+use crate::answer::{BatchGetResult, BatchSiblingsResult, GetResult, SiblingsResult, WriteResult};
+use crate::causal::KnownContexts;
 use crate::client::Client;
 use crate::error::Error;
-use crate::identity::IdempotencyKeyGuard;
 use crate::pipeline::{PendingResponse, Pipeline};
 use crate::scan::{Range, Scan};
 use crate::session::Session;
 use crate::watch::Watch;
+use crate::write::{BatchWrite, Write};
 use bytes::Bytes;
-use fulcrum_common::wire::types::{condition_to_wire, millis};
 use fulcrum_common::wire::v1;
 use fulcrum_types::{Condition, Level, Mutation, Version, WriteOp};
 use futures::future::BoxFuture;
@@ -61,23 +61,30 @@ pub struct Keyspace {
 }
 
 /// Options that every request can override.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct RequestOptions {
     pub(crate) level: Option<Level>,
     pub(crate) acceptable: Vec<Level>,
     pub(crate) session: Option<Session>,
     pub(crate) deadline: Option<Duration>,
+    /// 0 selects the keyspace's quorum.
+    pub(crate) read_quorum: u32,
+    /// 0 selects the keyspace's quorum.
+    pub(crate) write_quorum: u32,
+    /// All handles of a client to one keyspace share these.
+    pub(crate) contexts: Arc<KnownContexts>,
 }
 
 impl RequestOptions {
     pub(crate) fn read_options(&self) -> Option<v1::ReadOptions> {
-        if self.level.is_none() && self.acceptable.is_empty() && self.session.is_none() {
+        if self.level.is_none() && self.acceptable.is_empty() && self.session.is_none() && self.read_quorum == 0 {
             return None;
         }
         Some(v1::ReadOptions {
             consistency: self.level.map(Into::into),
             acceptable: self.acceptable.iter().copied().map(Into::into).collect(),
             session: self.token(),
+            read_quorum: self.read_quorum,
         })
     }
 
@@ -86,23 +93,45 @@ impl RequestOptions {
     }
 
     pub(crate) fn observe(&self, receipt: &fulcrum_types::Receipt) {
+        self.contexts.observe_mode(receipt.mode);
         if let Some(session) = &self.session {
             session.observe(receipt);
         }
     }
 
-    fn observe_all(&self, receipts: &[fulcrum_types::Receipt]) {
+    /// Records the receipt and the context of a get, even if the key has siblings.
+    pub(crate) fn observe_get(&self, key: &[u8], got: &Result<GetResult, Error>) {
+        let (context, receipt) = match got {
+            Ok(got) => (&got.context, &got.receipt),
+            Err(Error::Conflict(conflict)) => (&conflict.context, &conflict.receipt),
+            Err(_) => return,
+        };
+        self.observe(receipt);
+        self.contexts.observe_read(key, context, receipt);
+    }
+
+    pub(crate) fn observe_write(&self, key: &[u8], is_put: bool, written: &WriteResult) {
+        self.observe(&written.receipt);
+        self.contexts.observe_write(key, is_put, &written.outcome);
+    }
+
+    pub(crate) fn observe_all(&self, receipts: &[fulcrum_types::Receipt]) {
         receipts.iter().for_each(|receipt| self.observe(receipt));
     }
 }
 
 impl Keyspace {
     pub(crate) fn new(client: Client, name: String) -> Self {
-        Self {
-            client,
-            name,
-            options: RequestOptions::default(),
-        }
+        let options = RequestOptions {
+            level: None,
+            acceptable: Vec::new(),
+            session: None,
+            deadline: None,
+            read_quorum: 0,
+            write_quorum: 0,
+            contexts: client.inner.keyspaces.contexts_of(&name),
+        };
+        Self { client, name, options }
     }
 
     /// The name of the keyspace.
@@ -134,7 +163,21 @@ impl Keyspace {
         self
     }
 
-    /// Reads a key.
+    /// Returns a handle whose reads of a leaderless keyspace merge the values of this many replicas.
+    #[must_use]
+    pub fn with_read_quorum(mut self, replicas: u32) -> Self {
+        self.options.read_quorum = replicas;
+        self
+    }
+
+    /// Returns a handle whose writes to a leaderless keyspace wait for this many replicas.
+    #[must_use]
+    pub fn with_write_quorum(mut self, replicas: u32) -> Self {
+        self.options.write_quorum = replicas;
+        self
+    }
+
+    /// Reads a key. If the key has siblings, the request fails with [`Error::Conflict`]. See [`Get::siblings`].
     pub fn get(&self, key: impl IntoBytes) -> Get<'_> {
         Get {
             keyspace: self,
@@ -154,6 +197,16 @@ impl Keyspace {
         self.write(key, Mutation::Delete)
     }
 
+    /// Adds to a counter: a decimal `i64` in ASCII. An absent key counts as 0. [`WriteResult::counter`] is the new
+    /// value.
+    ///
+    /// In an ordered keyspace, the client retries the increment like any write, and it is applied once. A leaderless
+    /// keyspace needs `conflicts = counter`. It cannot recognise a retry, so a lost response ends the request with
+    /// [`Error::Unknown`].
+    pub fn increment(&self, key: impl IntoBytes, by: i64) -> Write<'_> {
+        self.write(key, Mutation::Increment { by })
+    }
+
     /// Sets the value of a key if the key still has this version. [`WriteResult::applied`] tells whether the write was
     /// applied. [`Write::only_if`] supports other conditions.
     pub fn compare_and_set(&self, key: impl IntoBytes, expected: Version, value: impl IntoBytes) -> Write<'_> {
@@ -161,11 +214,7 @@ impl Keyspace {
     }
 
     fn write(&self, key: impl IntoBytes, mutation: Mutation) -> Write<'_> {
-        Write {
-            keyspace: self,
-            options: self.options.clone(),
-            op: WriteOp::new(key.into_bytes(), mutation),
-        }
+        Write::new(self, WriteOp::new(key.into_bytes(), mutation))
     }
 
     /// Reads up to 1024 keys in one request. Each key is read on its own, so the result is not a snapshot across
@@ -178,14 +227,10 @@ impl Keyspace {
         }
     }
 
-    /// Writes up to 1024 keys in one request. Each write has its own condition. All writes of one group form one log
-    /// entry.
+    /// Writes up to 1024 keys in one request. Each write has its own condition. All writes of one ordered group form
+    /// one log entry.
     pub fn batch_write(&self, ops: impl IntoIterator<Item = WriteOp>) -> BatchWrite<'_> {
-        BatchWrite {
-            keyspace: self,
-            options: self.options.clone(),
-            ops: ops.into_iter().collect(),
-        }
+        BatchWrite::new(self, ops.into_iter().collect())
     }
 
     /// Reads a range of keys in order. See [`Scan`].
@@ -223,6 +268,13 @@ macro_rules! levels {
             self.options.acceptable.push(level);
             self
         }
+
+        /// Merges the values of this many replicas of a leaderless group. The keyspace's `read_quorum` is the default
+        /// and the minimum for `session` reads. Other levels need one replica.
+        pub fn quorum(mut self, replicas: u32) -> Self {
+            self.options.read_quorum = replicas;
+            self
+        }
     };
 }
 pub(crate) use {deadline, levels};
@@ -239,6 +291,7 @@ macro_rules! awaited {
         }
     };
 }
+pub(crate) use awaited;
 
 /// A get request. Await it to send it.
 #[must_use = "a request is sent when awaited"]
@@ -248,9 +301,14 @@ pub struct Get<'a> {
     key: Bytes,
 }
 
-impl Get<'_> {
+impl<'a> Get<'a> {
     levels!();
     deadline!();
+
+    /// Returns all values of the key instead of [`Error::Conflict`]. In an ordered keyspace, a key has at most one.
+    pub fn siblings(self) -> GetSiblings<'a> {
+        GetSiblings(self)
+    }
 
     fn request(&self) -> v1::GetRequest {
         v1::GetRequest {
@@ -268,9 +326,9 @@ impl Get<'_> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
         let answer = inner.call(self.request(), until).await;
-        let got = GetResult::from_wire(answer.map_err(|final_error| final_error.error())?)?;
-        self.options.observe(&got.receipt);
-        Ok(got)
+        let got = GetResult::from_wire(&self.key, answer.map_err(|final_error| final_error.error())?);
+        self.options.observe_get(&self.key, &got);
+        got
     }
 
     /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
@@ -285,110 +343,28 @@ impl Get<'_> {
 }
 awaited!(Get -> GetResult);
 
-/// A put or delete, optionally with a condition. Await it to send it.
+/// A get request that returns all values of the key. Await it to send it.
 #[must_use = "a request is sent when awaited"]
-pub struct Write<'a> {
-    keyspace: &'a Keyspace,
-    options: RequestOptions,
-    op: WriteOp,
-}
+pub struct GetSiblings<'a>(Get<'a>);
 
-impl Write<'_> {
-    deadline!();
-
-    /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
-    pub fn only_if(mut self, condition: Condition) -> Self {
-        self.op.condition = condition;
-        self
-    }
-
-    /// Lets the value expire after this time, measured by the group's replicated time. Has no effect on a delete.
-    pub fn expires_in(mut self, after: Duration) -> Self {
-        if let Mutation::Put { ttl, .. } = &mut self.op.mutation {
-            *ttl = Some(after);
-        }
-        self
-    }
-
-    /// Lets the value expire at this replicated time, in milliseconds since the Unix epoch. Has no effect on a delete.
-    pub fn expires_at_ms(mut self, expires_at_ms: u64) -> Self {
-        if let Some(value) = self.op.mutation.value().cloned() {
-            self.op.mutation = Mutation::PutUntil { value, expires_at_ms };
-        }
-        self
-    }
-
+impl GetSiblings<'_> {
     /// Sends the request. Same as awaiting it, but without boxing the future.
     ///
     /// # Errors
     /// See [`Error::action`].
-    pub async fn send(self) -> Result<WriteResult, Error> {
-        let inner = &self.keyspace.client.inner;
-        let until = inner.until(self.options.deadline);
-        let name = &self.keyspace.name;
-        let key = &self.op.key;
-        let (answer, key_guard) = match self.op.mutation.value() {
-            Some(value) => {
-                let put = |idempotency| self.put(value.clone(), idempotency);
-                inner.write(name, key, until, put).await?
-            }
-            None => {
-                inner
-                    .write(name, key, until, |idempotency| self.delete(idempotency))
-                    .await?
-            }
-        };
-        let written = WriteResult::from_wire(answer, key_guard.key)?;
-        self.options.observe(&written.receipt);
-        Ok(written)
+    pub async fn send(self) -> Result<SiblingsResult, Error> {
+        SiblingsResult::of(self.0.send().await)
     }
 
-    /// Submits the request to a pipeline. Waits until the pipeline has capacity, then returns a future for the
-    /// response.
+    /// Submits the request to a pipeline. See [`Get::submit`].
     ///
     /// # Errors
-    /// The pipeline stays full until the deadline, or no router issues a client id.
-    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
-        use v1::pipeline_op::Op;
-        let inner = &self.keyspace.client.inner;
-        let until = inner.until(self.options.deadline);
-        let key_guard: Arc<IdempotencyKeyGuard> = Arc::new(inner.next_key(until).await?);
-        let op = match self.op.mutation.value() {
-            Some(value) => Op::Put(self.put(value.clone(), key_guard.key.into())),
-            None => Op::Delete(self.delete(key_guard.key.into())),
-        };
-        pipeline.write(op, key_guard, self.options, until).await
-    }
-
-    fn put(&self, value: Bytes, idempotency: v1::IdempotencyKey) -> v1::PutRequest {
-        let (ttl_ms, expires_at_ms) = match &self.op.mutation {
-            Mutation::Put { ttl, .. } => (ttl.map_or(0, millis), 0),
-            Mutation::PutUntil { expires_at_ms, .. } => (0, (*expires_at_ms).max(1)),
-            Mutation::Delete => (0, 0),
-        };
-        v1::PutRequest {
-            keyspace: self.keyspace.name.clone(),
-            key: self.op.key.clone(),
-            value,
-            ttl_ms,
-            expires_at_ms,
-            condition: condition_to_wire(self.op.condition.clone()),
-            idempotency: Some(idempotency),
-            session: self.options.token(),
-        }
-    }
-
-    fn delete(&self, idempotency: v1::IdempotencyKey) -> v1::DeleteRequest {
-        v1::DeleteRequest {
-            keyspace: self.keyspace.name.clone(),
-            key: self.op.key.clone(),
-            condition: condition_to_wire(self.op.condition.clone()),
-            idempotency: Some(idempotency),
-            session: self.options.token(),
-        }
+    /// The pipeline stays full until the deadline.
+    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<SiblingsResult>, Error> {
+        Ok(self.0.submit(pipeline).await?.with_siblings())
     }
 }
-awaited!(Write -> WriteResult);
+awaited!(GetSiblings -> SiblingsResult);
 
 /// A batch of gets. Await it to send it.
 #[must_use = "a request is sent when awaited"]
@@ -398,58 +374,52 @@ pub struct BatchGet<'a> {
     keys: Vec<Bytes>,
 }
 
-impl BatchGet<'_> {
+impl<'a> BatchGet<'a> {
     levels!();
     deadline!();
 
+    /// Returns all values of each key. Otherwise the whole batch fails with [`Error::Conflict`] if a key has siblings.
+    pub fn siblings(self) -> BatchGetSiblings<'a> {
+        BatchGetSiblings(self)
+    }
+
     async fn send(self) -> Result<BatchGetResult, Error> {
+        let answer = self.fetch().await?;
+        let got = BatchGetResult::from_wire(answer, &self.keys);
+        self.options.observe_all(match &got {
+            Ok(got) => &got.receipts,
+            Err(Error::Conflict(conflict)) => std::slice::from_ref(&conflict.receipt),
+            Err(_) => &[],
+        });
+        got
+    }
+
+    async fn fetch(&self) -> Result<v1::BatchGetResponse, Error> {
         let inner = &self.keyspace.client.inner;
-        let until = inner.until(self.options.deadline);
-        let expected = self.keys.len();
         let request = v1::BatchGetRequest {
             keyspace: self.keyspace.name.clone(),
-            keys: self.keys,
+            keys: self.keys.clone(),
             options: self.options.read_options(),
         };
-        let answer = inner
-            .call(request, until)
-            .await
-            .map_err(|final_error| final_error.error())?;
-        let got = BatchGetResult::from_wire(answer, expected)?;
-        self.options.observe_all(&got.receipts);
-        Ok(got)
+        let answer = inner.call(request, inner.until(self.options.deadline)).await;
+        let answer = answer.map_err(|final_error| final_error.error())?;
+        for (key, item) in self.keys.iter().zip(&answer.items) {
+            self.options.contexts.forget_other(key, &item.context);
+        }
+        Ok(answer)
     }
 }
 awaited!(BatchGet -> BatchGetResult);
 
-/// A batch of writes. Await it to send it.
+/// A batch of gets that returns all values of each key. Await it to send it.
 #[must_use = "a request is sent when awaited"]
-pub struct BatchWrite<'a> {
-    keyspace: &'a Keyspace,
-    options: RequestOptions,
-    ops: Vec<WriteOp>,
-}
+pub struct BatchGetSiblings<'a>(BatchGet<'a>);
 
-impl BatchWrite<'_> {
-    deadline!();
-
-    async fn send(self) -> Result<BatchWriteResult, Error> {
-        let inner = &self.keyspace.client.inner;
-        let until = inner.until(self.options.deadline);
-        let name = &self.keyspace.name;
-        let keys: Vec<Bytes> = self.ops.iter().map(|op| op.key.clone()).collect();
-        let first = keys.first().cloned().unwrap_or_default();
-        let writes: Vec<v1::Write> = self.ops.into_iter().map(Into::into).collect();
-        let request = |idempotency| v1::BatchWriteRequest {
-            keyspace: name.clone(),
-            writes: writes.clone(),
-            idempotency: Some(idempotency),
-            session: self.options.token(),
-        };
-        let (answer, key_guard) = inner.write(name, &first, until, request).await?;
-        let written = BatchWriteResult::from_wire(answer, name, keys, key_guard)?;
-        self.options.observe_all(&written.receipts);
-        Ok(written)
+impl BatchGetSiblings<'_> {
+    async fn send(self) -> Result<BatchSiblingsResult, Error> {
+        let got = BatchSiblingsResult::from_wire(self.0.fetch().await?, self.0.keys.len())?;
+        self.0.options.observe_all(&got.receipts);
+        Ok(got)
     }
 }
-awaited!(BatchWrite -> BatchWriteResult);
+awaited!(BatchGetSiblings -> BatchSiblingsResult);

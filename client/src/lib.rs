@@ -7,6 +7,7 @@
 //! - A [`Session`] remembers what the client has seen, so that no replica returns older data.
 //! - A [`Pipeline`] carries many small requests on one stream.
 //! - A [`Watch`] streams changes.
+//! - [`Keyspace::update`] reads, merges and writes a key. It resolves the siblings of a leaderless keyspace.
 //! - [`Client::transaction`] reads and writes many keys atomically.
 //! - [`Admin`] is for operators. A [`Cut`] is the consistent state from which backups are made.
 //!
@@ -29,7 +30,7 @@
 //!
 //! # Path of a request
 //!
-//! - `keyspace` builds the request.
+//! - `keyspace` and `write` build the request. `causal` adds the context of a write to a leaderless keyspace.
 //! - `client` sends it and retries as the decision table in `retry` says. Writes carry an idempotency key from
 //!   `identity`.
 //! - `routers` and `smart` choose the `link` to a server, whose connection `transport` implements.
@@ -44,7 +45,7 @@
 //! Gets, puts and deletes that wait at the same time share messages on one stream. Clients with equal settings on the
 //! same tokio runtime also share their connections.
 //!
-//! The client does not cache values.
+//! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
 
 mod keyspace;
 mod pages;
@@ -52,9 +53,11 @@ mod pipeline;
 mod scan;
 mod transaction;
 mod watch;
+mod write;
 
 mod backoff;
 mod calls;
+mod causal;
 mod client;
 mod identity;
 mod retry;
@@ -83,14 +86,16 @@ pub use admin::{
     Admin, Certificate, ClusterStatus, DiskSpace, FailoverReport, GroupPrimary, GroupStatus, KeyspaceInfo, LostEntry,
     MetadataRepair, NodeStatus, ReplicaStatus,
 };
-pub use answer::{BatchGetResult, BatchWriteResult, GetResult, Outcome, WriteResult};
+pub use answer::{
+    BatchGetResult, BatchSiblingsResult, BatchWriteResult, GetResult, Outcome, SiblingsResult, WriteResult,
+};
 pub use backup::{Cut, CutGroup, CutPages};
 pub use client::Client;
 pub use config::{Config, Tls};
 #[cfg(feature = "tracing-opentelemetry")]
 pub use current_span::current_span;
 pub use error::{Error, UnfinishedWrite};
-pub use keyspace::{BatchGet, BatchWrite, Get, IntoBytes, Keyspace, Write};
+pub use keyspace::{BatchGet, BatchGetSiblings, Get, GetSiblings, IntoBytes, Keyspace};
 pub use pipeline::{PendingResponse, Pipeline};
 pub use placement::{DrainingNode, PlacementChange, PlacementSettings, PlacementStatus};
 pub use scaling::{MoveInfo, ScaleInfo, ScaleReport, SlotPauses};
@@ -103,14 +108,16 @@ pub use transaction::{
     Transactions, UnfinishedTransaction,
 };
 pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
+pub use write::{BatchWrite, Write};
 
 pub use fulcrum_common::auth::{Grant, Scope};
-pub use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
+pub use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Resolution, Timing};
 pub use fulcrum_types::{
-    AbortCause, Change, ChangeKind, CommittedPart, Condition, ErrorAction, Fsync, GroupId, IdempotencyKey, InDoubt,
-    Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, Rate, Receipt, RequestError, Right,
-    Role, SessionToken, StalenessBasis, TraceContext, Traffic, TransactionId, TransactionInfo, TransactionOutcome,
-    Version, Versioned, WatchPosition, WatchToken, WriteOp, WriteOutcome,
+    AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, ErrorAction, Feature, Fsync, GroupId,
+    IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, QuorumReceipt,
+    Rate, Receipt, RequestError, Right, Role, SessionToken, Sibling, Siblings, StalenessBasis, TraceContext, Traffic,
+    TransactionId, TransactionInfo, TransactionOutcome, Version, Versioned, WatchPosition, WatchToken, WriteOp,
+    WriteOutcome,
 };
 
 /// Compiles the examples in `docs/transactions.md` as doctests.

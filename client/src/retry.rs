@@ -5,8 +5,10 @@
 //! idempotency key.
 //!
 //! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
-//! response or an abort of the transaction settles the outcome.
+//! response or an abort of the transaction settles the outcome. An increment that may reach a leaderless group ends at
+//! that point, because the group would apply a retry again.
 
+use crate::rpc::Unary;
 use fulcrum_common::routing::AttemptError;
 use fulcrum_types::{ErrorAction, RequestError};
 
@@ -39,6 +41,8 @@ pub(crate) struct Retries {
     write: bool,
     /// Whether to stop at the first error or lost response. The caller then decides about further attempts.
     once: bool,
+    /// Whether to stop at the first lost response, because a retry could be applied again.
+    is_unrepeatable: bool,
     /// Whether an earlier attempt may have been applied.
     in_doubt: bool,
     failed: u32,
@@ -52,6 +56,13 @@ impl Retries {
         Self {
             write,
             ..Self::default()
+        }
+    }
+
+    pub(crate) fn of(request: &impl Unary) -> Self {
+        Self {
+            is_unrepeatable: !request.is_repeatable(),
+            ..Self::new(request.is_write())
         }
     }
 
@@ -84,7 +95,9 @@ impl Retries {
                 self.not_sent = Some(reason.clone());
                 RetryDecision::Again { elsewhere: true }
             }
-            AttemptError::Lost(reason) if self.once => RetryDecision::Fail(FinalError::Unknown(reason.clone())),
+            AttemptError::Lost(reason) if self.once || self.is_unrepeatable => {
+                RetryDecision::Fail(FinalError::Unknown(reason.clone()))
+            }
             AttemptError::Lost(_) => {
                 self.in_doubt |= self.write;
                 RetryDecision::Again { elsewhere: true }
@@ -129,11 +142,11 @@ impl Retries {
 }
 
 /// Whether to retry after this error. The servers have already waited for missing replicas, so
-/// [`RequestError::NotEnoughReplicas`] and [`RequestError::NoMajority`] are final.
+/// [`RequestError::NotEnoughReplicas`], [`RequestError::NoMajority`] and [`RequestError::NoQuorum`] are final.
 fn worth_repeating(error: &RequestError) -> bool {
     let replicas_missing = matches!(
         error,
-        RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. }
+        RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoQuorum { .. }
     );
     !replicas_missing && matches!(error.action(), ErrorAction::Retry | ErrorAction::Redirect)
 }

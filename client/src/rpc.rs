@@ -57,6 +57,11 @@ pub(crate) trait Unary: Clone + Send + Sync {
         Self::WRITE
     }
 
+    /// Whether the request can be sent again after a lost response.
+    fn is_repeatable(&self) -> bool {
+        true
+    }
+
     /// The data needed to find the responsible group. `None` if the request is not for a single key.
     fn one_key(&self) -> Option<OneKey<'_>> {
         None
@@ -95,7 +100,7 @@ fn needs_own_call(request: &impl Message, link: &Link, trace: Option<TraceContex
 }
 
 macro_rules! unary {
-    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(; streamed: $stream:ident($call:path) -> ($result:path) $(unless $own_call:ident)?)? $(, $item:item)?) => {
+    ($service:ident.$method:ident($request:ident) -> $answer:ident, write: $write:literal $(; span: $span:literal)? $(; streamed: $stream:ident($call:path) -> ($result:path) $(unless $own_call:ident)?)? $(, $item:item)*) => {
         impl Unary for v1::$request {
             type Answer = v1::$answer;
             const WRITE: bool = $write;
@@ -122,7 +127,7 @@ macro_rules! unary {
                 }
             )?
 
-            $($item)?
+            $($item)*
         }
     };
 }
@@ -163,8 +168,27 @@ unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1
         })
     }
 );
+unary!(kv.increment(IncrementRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Increment";
+    streamed: keys(Op::Increment) -> (KeyAnswer::Write) unless needs_own_call,
+    fn one_key(&self) -> Option<OneKey<'_>> {
+        Some(OneKey {
+            keyspace: &self.keyspace,
+            key: &self.key,
+            level: None,
+            session: self.session.as_ref(),
+        })
+    },
+    fn is_repeatable(&self) -> bool {
+        self.ordered_only
+    }
+);
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, write: false; span: "fulcrum.v1.Kv/BatchGet");
-unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite");
+unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite",
+    fn is_repeatable(&self) -> bool {
+        let is_increment = |write: &v1::Write| matches!(write.mutation, Some(v1::write::Mutation::Increment(_)));
+        self.ordered_only || !self.writes.iter().any(is_increment)
+    }
+);
 unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, write: false; span: "fulcrum.v1.Kv/GetOutcome");
 unary!(transactions.read(TransactionReadRequest) -> TransactionReadResponse, write: false; span: "fulcrum.v1.Transactions/Read";
     streamed: transactions(Call::Read) -> (Answer::Read)

@@ -64,19 +64,28 @@ impl Range {
     }
 }
 
-/// A key and its value.
+/// A key and its value. A key with siblings has one row for each of them, consecutively and on one page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Versioned,
+    /// Number of rows with this key. It exceeds 1 only in a leaderless keyspace.
+    pub siblings: u32,
+    /// The causal context that covers all siblings of the key. Empty in an ordered keyspace.
+    pub context: Bytes,
 }
 
 impl Row {
     pub(crate) fn from_wire(key: Bytes, value: Option<v1::Value>) -> Result<Self, Malformed> {
         let value = value.ok_or_else(|| Malformed::missing("row.value"))?.into();
-        Ok(Self { key, value })
+        Ok(Self {
+            key,
+            value,
+            siblings: 1,
+            context: Bytes::new(),
+        })
     }
 }
 
@@ -93,9 +102,26 @@ pub struct Page {
 
 impl Page {
     fn from_wire(wire: v1::ScanPage) -> Result<Self, Malformed> {
-        let rows = wire.rows.into_iter().map(|row| Row::from_wire(row.key, row.value));
+        let mut rows = Vec::with_capacity(wire.rows.len());
+        for row in wire.rows {
+            let siblings = u32::try_from(row.siblings.len()).unwrap_or(u32::MAX);
+            if siblings == 0 {
+                let context = row.context;
+                rows.push(Row {
+                    context,
+                    ..Row::from_wire(row.key, row.value)?
+                });
+                continue;
+            }
+            rows.extend(row.siblings.into_iter().map(|value| Row {
+                key: row.key.clone(),
+                value: value.into(),
+                siblings,
+                context: row.context.clone(),
+            }));
+        }
         Ok(Self {
-            rows: rows.collect::<Result<_, Malformed>>()?,
+            rows,
             resume: Some(wire.resume_token).filter(|token| !token.is_empty()),
             receipts: receipts(wire.receipts)?,
         })
@@ -139,7 +165,7 @@ impl Scan {
         }
     }
 
-    /// Returns at most this many rows.
+    /// Returns the rows of at most this many keys.
     pub fn limit(mut self, rows: u64) -> Self {
         self.limit = Some(rows);
         self
@@ -213,12 +239,16 @@ impl ScanCursor {
     }
 
     fn take(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
+        let keys = wire.rows.len() as u64;
+        for row in &wire.rows {
+            self.scan.options.contexts.forget_other(&row.key, &row.context);
+        }
         let page = Page::from_wire(wire)?;
         for receipt in &page.receipts {
             self.scan.options.observe(receipt);
         }
         if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(page.rows.len() as u64);
+            *left = left.saturating_sub(keys);
         }
         match &page.resume {
             Some(token) => self.scan.resume = token.clone(),

@@ -1,11 +1,11 @@
 //! Sessions: clients read their own writes and never see older data than before, on any replica.
 
 use fulcrum_common::wire::v1;
-use fulcrum_types::{GroupId, LogPosition, MapVersion, Receipt, SessionToken};
-use std::fmt::Write;
+use fulcrum_types::{DataId, Dot, GroupId, LogPosition, MapVersion, Receipt, SessionToken};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The log positions that a client has seen. Every receipt updates them. Clones share the session.
+/// The log positions, and the clocks of leaderless groups, that a client has seen. Every receipt updates them. Clones
+/// share the session.
 ///
 /// ```
 /// use fulcrum_client::Session;
@@ -53,26 +53,28 @@ impl Session {
         self.with(|own| own.merge(token));
     }
 
-    /// Adds the position in a receipt.
+    /// Adds the position or the clock in a receipt.
     pub fn observe(&self, receipt: &Receipt) {
-        let position = receipt.position();
-        self.with(|token| {
-            token.map_version = token.map_version.max(receipt.map_version);
-            token.observe(receipt.group, position);
-        });
+        self.with(|token| token.observe_receipt(receipt));
     }
 
-    /// Exports the session as one line of text: `1;<map version>;<group>=<epoch>.<index>,...`.
+    /// Exports the session as one line of text: `1;<map version>;<group>=<epoch>.<index>,...`. A leaderless group
+    /// has an entry `<group>=<actor>:<counter>` for each actor of its clock.
     #[must_use]
     pub fn export(&self) -> String {
         self.with(|token| {
-            let mut text = format!("1;{};", token.map_version.0);
-            for (at, (group, position)) in token.groups.iter().enumerate() {
-                let comma = if at == 0 { "" } else { "," };
-                // Writing to a string cannot fail.
-                let _ = write!(text, "{comma}{}={}.{}", group.0, position.epoch.0, position.index.0);
+            let mut entries = Vec::new();
+            for (group, position) in &token.groups {
+                entries.push(format!("{}={}.{}", group.0, position.epoch.0, position.index.0));
             }
-            text
+            for (group, clock) in &token.clocks {
+                entries.extend(
+                    clock
+                        .iter()
+                        .map(|dot| format!("{}={}:{}", group.0, dot.actor.0, dot.counter)),
+                );
+            }
+            format!("1;{};{}", token.map_version.0, entries.join(","))
         })
     }
 
@@ -104,9 +106,15 @@ fn parse(text: &str) -> Option<SessionToken> {
     };
     for entry in parts.next()?.split(',').filter(|entry| !entry.is_empty()) {
         let (group, position) = entry.split_once('=')?;
+        let group = GroupId(group.parse().ok()?);
+        if let Some((actor, counter)) = position.split_once(':') {
+            let (actor, counter) = (DataId(actor.parse().ok()?), counter.parse().ok()?);
+            token.clocks.entry(group).or_default().observe(Dot { actor, counter });
+            continue;
+        }
         let (epoch, index) = position.split_once('.')?;
         let position = LogPosition::new(epoch.parse::<u64>().ok()?, index.parse::<u64>().ok()?);
-        token.observe(GroupId(group.parse().ok()?), position);
+        token.observe(group, position);
     }
     Some(token)
 }
@@ -133,6 +141,14 @@ mod tests {
     }
 
     #[test]
+    fn an_exported_session_keeps_the_clocks_of_leaderless_groups() {
+        let text = "1;9;1=2.10,4=7:3,4=8:1,5=7:2";
+        let session = Session::import(text).unwrap();
+        assert_eq!(session.token().clocks[&GroupId(4)].get(DataId(7)), 3);
+        assert_eq!(session.export(), text);
+    }
+
+    #[test]
     fn invalid_text_is_rejected() {
         for text in [
             "",
@@ -143,6 +159,7 @@ mod tests {
             "1;1;1=1",
             "1;1;1=1.1.1",
             "1;1;=,",
+            "1;1;1=1:",
         ] {
             assert!(Session::import(text).is_err(), "{text:?}");
         }

@@ -3,6 +3,8 @@
 //! A router streams the map, with the known primaries, whenever it changes. The client routes requests with the same
 //! decision table as the router (`fulcrum_common::routing`). If it does not know the group or cannot reach its nodes,
 //! it sends the request through a router. If a key's slot moves, the request continues at the new owner.
+//!
+//! Any replica of a leaderless group serves a request. The client asks replicas that have recently failed last.
 
 use crate::backoff::Backoff;
 use crate::config::Config;
@@ -28,12 +30,16 @@ use tonic::{Status, Streaming};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a request waits for a newer cluster map that a node already uses.
 const MAP_WAIT: Duration = Duration::from_millis(20);
+/// How long the client prefers the other replicas of a leaderless group after a node did not respond.
+const SUSPECTED_FOR: Duration = Duration::from_secs(5);
 
 /// Routes requests to shard-nodes without a router.
 pub(crate) struct SmartRouting {
     config: Config,
     table: Arc<RoutingTable>,
     nodes: Mutex<HashMap<NodeId, (String, Arc<Link>)>>,
+    /// When each node last failed to respond to a request for a leaderless group.
+    failed_at: Mutex<HashMap<NodeId, Instant>>,
     rotation: AtomicU64,
     watching: JoinHandle<()>,
 }
@@ -42,6 +48,7 @@ pub(crate) struct SmartRouting {
 pub(crate) struct Route {
     group: GroupId,
     kind: RequestKind,
+    is_leaderless: bool,
 }
 
 /// Why a request was not answered by a shard-node.
@@ -78,6 +85,7 @@ impl SmartRouting {
             config: config.clone(),
             table,
             nodes: Mutex::default(),
+            failed_at: Mutex::default(),
             rotation: AtomicU64::new(0),
             watching,
         })
@@ -95,17 +103,36 @@ impl SmartRouting {
         let keyspace = view.map.keyspace_by_name(wanted.keyspace)?;
         let group = keyspace.group_of(wanted.key);
         let kind = if Q::WRITE {
-            RequestKind::Write { idempotent: true }
+            RequestKind::Write {
+                idempotent: request.is_repeatable(),
+            }
         } else {
             let level = wanted.level.unwrap_or(keyspace.options.default_level);
             let seen = wanted.session.and_then(|session| session.groups.get(&group.0));
             RequestKind::of_read(level, seen.copied().map(Into::into))
         };
-        Some(Route { group, kind })
+        Some(Route {
+            group,
+            kind,
+            is_leaderless: keyspace.is_leaderless(group),
+        })
     }
 
     fn attempts(&self, route: &Route) -> Attempts {
-        Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed))
+        let mut attempts = Attempts::new(route.group, route.kind, self.rotation.fetch_add(1, Ordering::Relaxed));
+        if route.is_leaderless {
+            let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+            failed_at.retain(|_, at| at.elapsed() < SUSPECTED_FOR);
+            attempts.avoid(failed_at.keys().copied().collect());
+        }
+        attempts
+    }
+
+    fn suspect(&self, route: &Route, node: NodeId, failure: &AttemptError) {
+        if route.is_leaderless && !matches!(failure, AttemptError::Rejected(_)) {
+            let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+            failed_at.insert(node, Instant::now());
+        }
     }
 
     /// Returns the node to which the request should be sent first.
@@ -127,7 +154,7 @@ impl SmartRouting {
     ) -> Result<Q::Answer, DirectError> {
         let started = Instant::now();
         let mut attempts = self.attempts(&route);
-        let mut retries = Retries::new(Q::WRITE);
+        let mut retries = Retries::of(request);
         let mut is_map_stale = false;
         let mut next = attempts.next(&self.table.view());
         loop {
@@ -144,12 +171,16 @@ impl SmartRouting {
             next = match next {
                 Next::Send(_) if now >= until => return Err(ended(attempts.out_of_time())),
                 Next::Send(node) => {
-                    let timeout = (until - now).min(ATTEMPT_TIMEOUT);
+                    let timeout = match request.is_repeatable() {
+                        true => (until - now).min(ATTEMPT_TIMEOUT),
+                        false => until - now,
+                    };
                     match self.attempt(node, request, timeout, span.context()).await {
                         Ok(answer) => return Ok(answer),
                         Err(failure) => {
                             span.event(|| format!("{node} failed: {failure:?}").into());
                             is_map_stale = self.names_newer_map(&failure);
+                            self.suspect(&route, node, &failure);
                             let _ = retries.after(failure.clone());
                             attempts.after(&self.table.view(), node, failure, started.elapsed())
                         }
@@ -157,7 +188,9 @@ impl SmartRouting {
                 }
                 // The last attempt could not be sent, so retry through a router. A router may reach nodes that this
                 // client cannot.
-                Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. }) if retries.not_reached() => {
+                Next::Pause(_) | Next::Fail(RequestError::NoMajority { .. } | RequestError::NoQuorum { .. })
+                    if retries.not_reached() =>
+                {
                     return Err(DirectError::AskRouter(retries));
                 }
                 // Retry through a router. The keyspace's replication mode may just have changed, and the router reads

@@ -339,11 +339,7 @@ fn ready(response: v1::WatchResponse) -> Result<Vec<PositionedEvent>, Malformed>
     let loads = !response.current.is_empty();
     let mut events = Vec::with_capacity(response.current.len() + response.changes.len() + 1);
     for row in response.current {
-        let value = row.value.ok_or_else(|| Malformed::missing("watch.current.value"))?;
-        let row = Row {
-            key: row.key,
-            value: value.into(),
-        };
+        let row = Row::from_wire(row.key, row.value)?;
         events.push((WatchEvent::Current { group, row }, None));
     }
     for change in response.changes {

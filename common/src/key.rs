@@ -4,7 +4,7 @@
 //! the partition key: the part inside the first non-empty `{...}`, or the part before a delimiter. If a key has no such
 //! part, the whole key is the partition key. Keys with the same partition key always share a slot, and thus a group.
 
-use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::limits::{MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use bytes::Bytes;
 use fulcrum_types::{Condition, RequestError, SLOTS, Slot, WriteOp};
 use thiserror::Error;
@@ -22,6 +22,9 @@ pub enum LimitError {
     /// The value is too large.
     #[error("the value has {0} bytes, the limit is {MAX_VALUE_BYTES}")]
     ValueTooLarge(usize),
+    /// The causal context is too large.
+    #[error("the causal context has {0} bytes, the limit is {MAX_CONTEXT_BYTES}; use the context of a response")]
+    ContextTooLarge(usize),
     /// The batch has no operations.
     #[error("the batch is empty; write at least one key")]
     EmptyBatch,
@@ -69,7 +72,7 @@ pub const fn validate_batch(ops: usize, bytes: usize) -> Result<(), LimitError> 
     Ok(())
 }
 
-/// Returns the total size of a write's key, its new value, and the value in its `ValueIs` condition, if any.
+/// Returns the total size of a write's key, new value and causal context, and of the value in its `ValueIs` condition.
 #[must_use]
 pub fn bytes_of(op: &WriteOp) -> usize {
     let value = op.mutation.value().map_or(0, Bytes::len);
@@ -77,12 +80,15 @@ pub fn bytes_of(op: &WriteOp) -> usize {
         Condition::ValueIs(value) => value.len(),
         _ => 0,
     };
-    op.key.len() + value + expected
+    op.key.len() + value + expected + op.context.len()
 }
 
-/// Checks the size limits of one write: its key, its new value, and the value in its `ValueIs` condition, if any.
+/// Checks the size limits of one write: its key, new value and causal context, and the value in its condition.
 pub fn validate_write(op: &WriteOp) -> Result<(), LimitError> {
     validate_key(&op.key)?;
+    if op.context.len() > MAX_CONTEXT_BYTES {
+        return Err(LimitError::ContextTooLarge(op.context.len()));
+    }
     if let Some(value) = op.mutation.value() {
         validate_value(value)?;
     }
@@ -186,6 +192,7 @@ mod tests {
             key: vec![b'k'; key].into(),
             condition,
             mutation: Mutation::put(vec![0; value]),
+            context: Default::default(),
         };
         let expecting = |bytes: usize| Condition::ValueIs(vec![0; bytes].into());
         let good = put(3, 20, expecting(100));

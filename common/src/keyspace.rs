@@ -1,16 +1,19 @@
 //! Keyspaces and their options. Validation rejects contradictory options and names both of them.
 
 mod alter;
+mod conversion;
+mod leaderless;
 mod scale;
 
 pub use alter::Alteration;
+pub use conversion::{OtherGroups, Resolution, siblings_remain};
 pub use scale::{PlannedMove, Scale, Scaling};
 
 use crate::key::{Partitioning, slot_of};
 use crate::limits::{MAX_NAME_BYTES, MAX_TRANSACTION_AGE};
 use crate::map::SlotTable;
 use crate::metadata::MAX_TXN_OPS;
-use fulcrum_types::{Fsync, GroupId, KeyspaceId, Level, Mode, Slot};
+use fulcrum_types::{Conflicts, Fsync, GroupId, KeyspaceId, Level, Mode, Slot};
 use std::time::Duration;
 use thiserror::Error;
 
@@ -149,6 +152,12 @@ pub struct KeyspaceOptions {
     pub tombstone_retention: Duration,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
+    /// In `leaderless`: what happens to concurrent writes of one key.
+    pub conflicts: Conflicts,
+    /// In `leaderless`: the number of replicas that store a write before it is acknowledged. 0 in other modes.
+    pub write_quorum: u32,
+    /// In `leaderless`: the number of replicas that answer a `session` read. 0 in other modes.
+    pub read_quorum: u32,
 }
 
 impl Default for KeyspaceOptions {
@@ -161,9 +170,14 @@ impl KeyspaceOptions {
     /// Returns the default options for a mode and a number of replicas.
     #[must_use]
     pub fn of(mode: Mode, replication_factor: u32) -> Self {
-        let (default_level, min_in_sync) = match mode.may_lose_writes() {
-            true => (Level::Session, 1),
-            false => (Level::Linearizable, majority(replication_factor)),
+        let (default_level, min_in_sync) = match mode.is_strict() {
+            true => (Level::Linearizable, majority(replication_factor)),
+            false => (Level::Session, 1),
+        };
+        let quorum = if mode.is_ordered() {
+            0
+        } else {
+            majority(replication_factor)
         };
         Self {
             mode,
@@ -176,6 +190,9 @@ impl KeyspaceOptions {
             idempotency_retention: Duration::from_secs(10 * 60),
             tombstone_retention: Duration::from_secs(10 * 60),
             timing: Timing::default(),
+            conflicts: Conflicts::default(),
+            write_quorum: quorum,
+            read_quorum: quorum,
         }
     }
 
@@ -213,7 +230,7 @@ impl KeyspaceOptions {
                 "no write could succeed; use min_in_sync <= replication_factor",
             ));
         }
-        if self.mode.may_lose_writes() && self.default_level == Level::Linearizable {
+        if !self.mode.is_strict() && self.default_level == Level::Linearizable {
             return Err(contradiction(
                 format!("mode = {}", self.mode),
                 "default_level = linearizable",
@@ -223,6 +240,7 @@ impl KeyspaceOptions {
         if self.mode.is_voting() {
             self.validate_voting()?;
         }
+        self.validate_leaderless()?;
         if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
             return Err(value("delimiter", "use one visible ASCII character"));
         }
@@ -235,7 +253,7 @@ impl KeyspaceOptions {
                 return Err(value(option, "out of range; use 1 s to 30 days"));
             }
         }
-        if !self.mode.may_lose_writes() && self.tombstone_retention < 2 * MAX_TRANSACTION_AGE {
+        if self.mode.is_strict() && self.tombstone_retention < 2 * MAX_TRANSACTION_AGE {
             let reason = format!(
                 "use at least {} s (twice the maximum transaction age), so that a key version read by a \
                  transaction is not reused",
@@ -286,7 +304,7 @@ fn majority(replicas: u32) -> u32 {
 /// defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceSpec {
-    /// `sync` (the default), `async`, `raft` or `paxos`.
+    /// `sync` (the default), `async`, `raft`, `paxos` or `leaderless`.
     pub mode: Option<String>,
     /// Number of replicas per group.
     pub replication_factor: Option<u32>,
@@ -310,6 +328,12 @@ pub struct KeyspaceSpec {
     pub lease: Option<Duration>,
     /// How long after a heartbeat a backup promises not to campaign for primary.
     pub grace: Option<Duration>,
+    /// In `leaderless`: `siblings` (the default), `last_writer_wins` or `counter`.
+    pub conflicts: Option<String>,
+    /// In `leaderless`: the number of replicas that store a write before it is acknowledged.
+    pub write_quorum: Option<u32>,
+    /// In `leaderless`: the number of replicas that answer a `session` read.
+    pub read_quorum: Option<u32>,
 }
 
 impl KeyspaceSpec {
@@ -333,8 +357,15 @@ impl KeyspaceSpec {
             Some(one) if one.len() == 1 => one.first().copied(),
             Some(_) => return Err(value("delimiter", "use one visible ASCII character")),
         };
+        let conflicts = match &self.conflicts {
+            Some(text) => text.parse().map_err(|reason: String| value("conflicts", reason))?,
+            None => defaults.conflicts,
+        };
         let options = KeyspaceOptions {
             fsync,
+            conflicts,
+            write_quorum: self.write_quorum.unwrap_or(defaults.write_quorum),
+            read_quorum: self.read_quorum.unwrap_or(defaults.read_quorum),
             default_level,
             delimiter,
             groups: self.groups.unwrap_or(defaults.groups),
@@ -504,7 +535,10 @@ mod tests {
         refused(|s| s.replication_factor = Some(0), &["replication_factor", "1 to 7"]);
         refused(|s| s.groups = Some(128), &["groups", "1 to 127"]);
         refused(|s| s.min_in_sync = Some(0), &["min_in_sync"]);
-        refused(|s| s.mode = Some("fast".into()), &["mode", "'fast'", "raft or paxos"]);
+        refused(
+            |s| s.mode = Some("fast".into()),
+            &["mode", "'fast'", "paxos or leaderless"],
+        );
         refused(|s| s.fsync = Some("often".into()), &["fsync", "'often'"]);
         refused(
             |s| s.default_level = Some("strong".into()),

@@ -6,6 +6,8 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
 /// Maximum size of a value.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
+/// Maximum size of the causal context of a write.
+pub const MAX_CONTEXT_BYTES: usize = 4 * 1024;
 /// Maximum number of operations in a batch request.
 pub const MAX_BATCH_OPS: usize = 1024;
 /// Maximum total size of keys and values in a batch request.

@@ -4,6 +4,7 @@
 //! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
 //! [`crate::metadata::ClusterStore`] commits the changed copy to the metadata store.
 
+mod conversion;
 mod plan;
 mod scaling;
 
@@ -250,6 +251,12 @@ pub enum MapError {
          `fulcrum keyspace list` no longer shows the change"
     )]
     Altering(String),
+    /// The moves in progress belong to a change between an ordered mode and `leaderless`.
+    #[error(
+        "keyspace '{0}' moves its slots to change its mode; nothing was changed; to cancel that, run \
+         `fulcrum keyspace alter {0} --mode MODE` with the previous mode"
+    )]
+    Converting(String),
 }
 
 /// Nodes that should get no replicas of new groups.
@@ -398,9 +405,10 @@ impl ClusterMap {
 
     /// Returns the groups that [can hold transactions](Keyspace::may_hold_transactions).
     pub fn transactional_groups(&self) -> impl Iterator<Item = Participant> {
-        let keyspaces = self.keyspaces.values();
-        let strict = keyspaces.filter(|keyspace| keyspace.may_hold_transactions());
-        strict.flat_map(|keyspace| self.participants_of(keyspace.id))
+        self.keyspaces.values().flat_map(|keyspace| {
+            let groups = self.participants_of(keyspace.id);
+            groups.filter(|at| keyspace.for_group(at.group).may_hold_transactions())
+        })
     }
 
     /// Returns the groups of a keyspace in order, each paired with the keyspace's id.
@@ -442,10 +450,14 @@ impl ClusterMap {
 
     /// Sets the nodes that hold a group. Returns `false` if there is no such group.
     pub fn set_replicas(&mut self, group: GroupId, replicas: Vec<NodeId>) -> bool {
-        let Some(group) = self.groups.get_mut(&group) else {
+        let Some(found) = self.groups.get_mut(&group) else {
             return false;
         };
-        group.replicas = replicas;
+        let (keyspace, has_changed) = (found.keyspace, found.replicas != replicas);
+        found.replicas = replicas;
+        if has_changed {
+            self.restart_move_of(keyspace, group);
+        }
         true
     }
 
@@ -529,7 +541,7 @@ impl ClusterMap {
         replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
         GroupConfiguration {
             replicas,
-            mode_change: self.keyspace_of(group).and_then(|found| found.alteration.mode_change),
+            mode_change: (self.keyspace_of(group)).and_then(|found| found.for_group(group).alteration.mode_change),
             ..GroupConfiguration::default()
         }
     }
@@ -624,7 +636,7 @@ impl ClusterMap {
     }
 
     /// Inserts a keyspace as it is, without validation or placement.
-    pub(crate) fn insert_keyspace(&mut self, keyspace: Keyspace) {
+    pub fn insert_keyspace(&mut self, keyspace: Keyspace) {
         if !keyspace.dropping {
             self.by_name.insert(keyspace.name.clone(), keyspace.id);
         }

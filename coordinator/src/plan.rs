@@ -138,6 +138,10 @@ impl<'a> Split<'a> {
                 placed
             }
             Mutation::Delete => self.place(keyspace, &write.key, tag::DELETE)?,
+            Mutation::Increment { .. } => {
+                let reason = "a transaction cannot increment; nothing was applied; read the key and put the new value";
+                return Err(invalid(reason.into()));
+            }
         };
         let (keyspace, at) = at;
         if !self.written.insert((keyspace.id, write.key.clone())) {
@@ -160,7 +164,7 @@ impl<'a> Split<'a> {
                 keyspace: keyspace.to_owned(),
             });
         };
-        if keyspace.options.mode.may_lose_writes() {
+        if !keyspace.options.mode.is_strict() {
             return Err(RequestError::NoTransactions {
                 keyspace: keyspace.name.clone(),
                 mode: keyspace.options.mode,

@@ -70,6 +70,7 @@ fn receipt(group: GroupId, index: u64) -> Receipt {
         map_version: MapVersion(1),
         rounds: 1,
         elapsed: Duration::ZERO,
+        quorum: None,
     }
 }
 

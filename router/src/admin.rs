@@ -5,13 +5,14 @@
 //! answers. If a node does not answer, the response names it instead of failing. Every change is recorded in the audit
 //! log. Responses contain only what the caller may see (module `visible`).
 
+mod altering;
 mod cluster_status;
 pub(crate) mod scaling;
 
 use crate::certificates::ReportAssembler;
 use crate::dispatch::Dispatch;
 use crate::drops::{DropError, KeyspaceDrops};
-use crate::primary_change::{PrimaryChange, PromotionCommand};
+use crate::primary_change::{PrimaryChange, PromotionCommand, has_primary};
 use crate::service::until;
 use crate::tokens;
 use crate::visible;
@@ -145,6 +146,7 @@ impl AdminService {
         if !view.map.groups().contains_key(&group) {
             return Err(invalid(format!("no group {group}; see `fulcrum status`")));
         }
+        has_primary(&view, group)?;
         let primary = view.primary(group);
         let primary = primary.ok_or_else(|| status::error_to_status(&RequestError::NotPrimary { hint: None }))?;
         Ok((view, primary))
@@ -235,6 +237,7 @@ impl AdminService {
     ) -> Result<Response<v1::ForceStartResponse>, Status> {
         let (group, node) = (GroupId(request.group), NodeId(request.node));
         let view = self.dispatch.table.view();
+        has_primary(&view, group)?;
         let client = self.client(&view, node).map_err(Status::unavailable)?;
         let command = internal::ForceStartRequest {
             group: request.group,
@@ -288,20 +291,12 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::AlterKeyspaceRequest>,
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = until(&request, self.default_deadline);
-        let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
-        let arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
-        let work = async {
-            let spec = spec.clone().unwrap_or_default().into();
-            let begun = tokio::time::timeout_at(until, self.store.begin_alter(name, &spec)).await;
-            let begun = begun.map_err(|_| late())?.map_err(store_error)?;
-            self.wait_for_map(begun.version(), until).await;
-            let keyspace = begun.keyspace_by_name(name);
-            let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
-            Ok(Response::new(map::keyspace_to_wire(
-                keyspace,
-                begun.active_groups_of(keyspace.id),
-            )))
-        };
+        let v1::AlterKeyspaceRequest { name, spec, .. } = request.get_ref();
+        let mut arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
+        if request.get_ref().resolve_by_last_writer {
+            arguments["resolve"] = "last-writer-wins".into();
+        }
+        let work = async { self.alter(request.get_ref(), until).await.map(Response::new) };
         self.audit
             .verb(&request, Verb::AlterKeyspace, arguments, Some(name), work)
             .await
@@ -660,6 +655,9 @@ fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
         "heartbeat_ms": spec.heartbeat_ms,
         "lease_ms": spec.lease_ms,
         "grace_ms": spec.grace_ms,
+        "conflicts": spec.conflicts,
+        "write_quorum": spec.write_quorum,
+        "read_quorum": spec.read_quorum,
     });
     match all {
         serde_json::Value::Object(all) => all.into_iter().filter(|(_, value)| !value.is_null()).collect(),

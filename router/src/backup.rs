@@ -9,6 +9,8 @@
 //! clients see only keys and values.
 //!
 //! Slot moves continue during a cut. If the snapshots do not hold every slot exactly once, the router cuts again.
+//!
+//! Leaderless keyspaces have no log that a cut could pause. The response lists them, and the client scans them.
 
 mod reader;
 
@@ -100,7 +102,7 @@ async fn make(groups: &Arc<dyn GroupClient>, id: CutId, through: BTreeSet<Partic
             }
         }
     }
-    Ok(Cut::default())
+    Ok(Cut { id, ..Cut::default() })
 }
 
 /// Sends the requests that end a cut, without waiting for responses. If a request is lost, the group ends the cut after
@@ -135,10 +137,12 @@ fn not_cut(reason: &str) -> Status {
     })
 }
 
-/// Returns the groups of these keyspaces. The backup contains their data, so all of them must take part in the cut.
+/// Returns the groups of the ordered keyspaces among `keyspaces`. The backup contains their data, so all of them must
+/// take part in the cut.
 fn groups_of(map: &ClusterMap, keyspaces: &BTreeSet<String>) -> BTreeSet<Participant> {
     let found = keyspaces.iter().filter_map(|name| map.keyspace_by_name(name));
-    found.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
+    let ordered = found.filter(|keyspace| keyspace.options.mode.is_ordered());
+    ordered.flat_map(|keyspace| map.participants_of(keyspace.id)).collect()
 }
 
 /// Returns whether a group owns slots. A group that a scale has just added or emptied owns none.
@@ -314,7 +318,7 @@ impl BackupService {
         self.table.catch_up(map.version(), until).await.map_err(to_status)?;
         let wanted = wanted(&map, named)?;
         let saved = groups_of(&map, &wanted);
-        if saved.is_empty() {
+        if wanted.is_empty() {
             return Err(invalid("there is no keyspace to back up; see `fulcrum keyspace list`"));
         }
         let through = self.participants(&map, id, &saved).await?;
@@ -404,6 +408,16 @@ impl BackupService {
         }
         let mut keyspaces = Vec::new();
         for (old, new) in old.into_iter().zip(new) {
+            if !old.options.mode.is_ordered() {
+                keyspaces.push(map::keyspace_to_wire(
+                    old,
+                    before.participants_of(old.id).map(|at| at.group),
+                ));
+                continue;
+            }
+            if !new.options.mode.is_ordered() {
+                return Ok(None);
+            }
             // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
             // that the snapshots hold only in part, although the source's snapshot still holds those slots.
             let may_have_adopted = |at: Participant| {

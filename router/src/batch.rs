@@ -10,11 +10,12 @@ use crate::service::{KvService, map_read, map_seen, unexpected, written};
 use bytes::Bytes;
 use fulcrum_common::Keyspace;
 use fulcrum_common::key::{bytes_of, validate_batch};
-use fulcrum_common::routing::understood;
+use fulcrum_common::routing::{ReadConsistency, understood};
 use fulcrum_common::wire::batch_get::limit_size;
-use fulcrum_common::wire::{status, v1};
+use fulcrum_common::wire::kv::KeyValues;
+use fulcrum_common::wire::v1;
 use fulcrum_types::{
-    Answer, Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
+    Answered, GroupId, IdempotencyKey, Operation, Query, RequestError, SessionToken, TraceContext, WriteOp,
     WriteRequest,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -44,28 +45,30 @@ async fn run_parts(
     asked_by: Option<TraceContext>,
     part: impl Fn(GroupId, &[usize]) -> RoutedRequest,
 ) -> Vec<PartResult> {
-    let send = |(group, positions): (GroupId, Vec<usize>), in_doubt: bool| {
-        let request = RoutedRequest {
-            in_doubt,
-            ..part(group, &positions)
-        };
+    let send = |(group, positions): (GroupId, Vec<usize>), in_doubt: bool, newest: Option<&Arc<Keyspace>>| {
+        let mut request = part(group, &positions);
+        request.in_doubt = in_doubt;
+        // Only the newest keyspace knows the mode of a new owner.
+        if let Some(newest) = newest {
+            request.keyspace = newest.clone();
+        }
         async move { (group, positions, dispatch.run_part(request, asked_by).await) }
     };
     let all: Vec<usize> = (0..keys.len()).collect();
     let mut in_flight = FuturesUnordered::new();
     for first in by_group(keyspace, keys, &all) {
-        in_flight.push(send(first, false));
+        in_flight.push(send(first, false, None));
     }
     let mut results = Vec::with_capacity(in_flight.len());
     while let Some((group, positions, (result, in_doubt))) = in_flight.next().await {
         match result {
             Err(error @ RequestError::WrongGroup { .. }) => {
                 let view = dispatch.table.view();
-                let newest = view.map.keyspace(keyspace.id).map_or(keyspace, |newest| &**newest);
-                let parts = by_group(newest, keys, &positions);
+                let newest = view.map.keyspace(keyspace.id);
+                let parts = by_group(newest.map_or(keyspace, |newest| &**newest), keys, &positions);
                 if in_doubt || parts.keys().any(|owner| *owner != group) {
                     for again in parts {
-                        in_flight.push(send(again, in_doubt));
+                        in_flight.push(send(again, in_doubt, newest));
                     }
                 } else {
                     results.push((group, (positions, Err(error))));
@@ -84,11 +87,11 @@ pub(crate) async fn get(
     until: Instant,
     asked_by: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
-    use v1::batch_get_response::{Item, Missing, item::Result as R};
+    use v1::batch_get_response::Item;
     validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
     service.catch_up(map_read(request.options.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
-    let consistency = requests::consistency(&keyspace, request.options)?;
+    let consistency = ReadConsistency::decode(&keyspace, request.options)?;
     let part = |group, positions: &[usize]| {
         let keys = positions.iter().map(|position| request.keys[*position].clone());
         RoutedRequest {
@@ -101,6 +104,7 @@ pub(crate) async fn get(
             passthrough: false,
             in_doubt: false,
             session: consistency.session.clone(),
+            ordered_only: false,
         }
     };
     let results = run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part).await;
@@ -111,12 +115,12 @@ pub(crate) async fn get(
             Ok((values, receipt)) => {
                 receipts.push(receipt);
                 for (position, value) in positions.iter().zip(values) {
-                    items[*position].result = Some(value.map_or(R::Missing(Missing {}), |v| R::Value(v.into())));
+                    items[*position] = value.into_item();
                 }
             }
             Err(error) => {
                 for position in positions {
-                    items[position].result = Some(R::Error(status::error_to_wire(&error)));
+                    items[position] = Item::from(&error);
                 }
             }
         }
@@ -126,13 +130,13 @@ pub(crate) async fn get(
     Ok(response)
 }
 
-type Values = (Vec<Option<fulcrum_types::Versioned>>, v1::Receipt);
-
-fn values(answered: Answered, expected: usize) -> Result<Values, RequestError> {
-    match answered.answer {
-        Answer::Values(values) if values.len() == expected => Ok((values, answered.receipt.into())),
-        other => Err(unexpected(&other)),
+fn values(answered: Answered, expected: usize) -> Result<(Vec<KeyValues>, v1::Receipt), RequestError> {
+    let values = KeyValues::of_answer(answered.answer).map_err(|other| unexpected(&other))?;
+    if values.len() != expected {
+        let reason = format!("the shard-node returned {} values for {expected} keys", values.len());
+        return Err(RequestError::Unknown { reason });
     }
+    Ok((values, answered.receipt.into()))
 }
 
 pub(crate) async fn write(
@@ -141,7 +145,7 @@ pub(crate) async fn write(
     until: Instant,
     asked_by: Option<TraceContext>,
 ) -> Result<v1::BatchWriteResponse, RequestError> {
-    use v1::batch_write_response::{Item, item::Result as R};
+    use v1::batch_write_response::Item;
     let ops = request
         .writes
         .into_iter()
@@ -150,6 +154,7 @@ pub(crate) async fn write(
     validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
     service.catch_up(map_seen(request.session.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
+    keyspace.check_batch(&ops, request.write_quorum, request.ordered_only)?;
     let session: Option<SessionToken> = request.session.map(Into::into);
     let key: Option<IdempotencyKey> = request.idempotency.map(TryInto::try_into).transpose()?;
     // Issue the key here and not for each part, because a part that is split again must keep it.
@@ -160,9 +165,11 @@ pub(crate) async fn write(
             idempotency,
             seen: session.as_ref().and_then(|token| token.groups.get(&group).copied()),
             ops: positions.iter().map(|position| ops[*position].clone()).collect(),
+            quorum: request.write_quorum,
         }]);
         RoutedRequest {
             session: session.clone(),
+            ordered_only: request.ordered_only,
             ..requests::write(keyspace.clone(), group, operation, until)
         }
     };
@@ -175,12 +182,12 @@ pub(crate) async fn write(
             Ok((outcomes, receipt)) => {
                 receipts.push(receipt.into());
                 for (position, outcome) in positions.iter().zip(outcomes) {
-                    items[*position].result = Some(R::Outcome(outcome.into()));
+                    items[*position] = outcome.into();
                 }
             }
             Err(error) => {
                 for position in positions {
-                    items[position].result = Some(R::Error(status::error_to_wire(&error)));
+                    items[position] = Item::from(&error);
                 }
             }
         }

@@ -71,6 +71,8 @@ pub(crate) struct RoutedRequest {
     pub(crate) in_doubt: bool,
     /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
     pub(crate) session: Option<SessionToken>,
+    /// Whether the client forbids a `leaderless` group to apply the write.
+    pub(crate) ordered_only: bool,
 }
 
 /// Callback for the result of a request. It is called exactly once, with the original request and the result.
@@ -130,9 +132,13 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
             if self.request.follow_slot(&view) {
                 (self.earlier_time, self.earlier_attempts) = (took, count);
                 self.request.in_doubt = attempts.is_in_doubt();
-                return self.resubmit(&view);
+                match self.request.adapt_to_mode() {
+                    Ok(()) => return self.resubmit(&view),
+                    Err(error) => result = Err(error),
+                }
+            } else {
+                is_split_again = self.request.has_moved(&view);
             }
-            is_split_again = self.request.has_moved(&view);
             if !is_split_again {
                 result = result.map_err(|error| attempts.finally(error));
             }
@@ -190,25 +196,44 @@ impl RoutedRequest {
 
     /// Addresses a one-key request to the owner of its slot in `view`. Returns whether that is another group.
     pub(crate) fn follow_slot(&mut self, view: &RoutingView) -> bool {
-        let owner = self.slot().zip(view.map.keyspace(self.keyspace.id));
-        let owner = owner.map(|(slot, keyspace)| keyspace.slots.group_of(slot));
-        let Some(group) = owner.filter(|owner| *owner != self.group) else {
+        let Some((slot, keyspace)) = self.slot().zip(view.map.keyspace(self.keyspace.id)) else {
             return false;
         };
-        self.group = group;
+        let group = keyspace.slots.group_of(slot);
+        if group == self.group {
+            return false;
+        }
+        (self.keyspace, self.group) = (keyspace.clone(), group);
         let seen = self
             .session
             .as_ref()
             .and_then(|token| token.groups.get(&group).copied());
         match &mut self.operation {
             Operation::Read(read) => {
-                read.seen = seen;
+                let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
+                (read.seen, read.seen_clock) = (seen, clock.cloned().unwrap_or_default());
                 self.kind = RequestKind::of_read(read.level, seen);
             }
             Operation::Write(requests) => requests.iter_mut().for_each(|request| request.seen = seen),
             _ => {}
         }
         true
+    }
+
+    /// Rejects a request that the mode of its group cannot serve. Forbids retries of increments in a `leaderless`
+    /// group, which would apply them again.
+    fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
+        self.keyspace.check_operation(self.group, &self.operation)?;
+        self.keyspace.check_ordered_only(self.group, self.ordered_only)?;
+        if !self.keyspace.is_leaderless(self.group) || !self.operation.has_increment() {
+            return Ok(());
+        }
+        self.kind = RequestKind::Write { idempotent: false };
+        match self.in_doubt {
+            // The slot's earlier owner may have applied the increment. The client is told that the outcome is unknown.
+            true => Err(RequestError::SlotMoving),
+            false => Ok(()),
+        }
     }
 
     /// Returns the number of client requests that this request contains.
@@ -311,8 +336,9 @@ impl Dispatch {
         asked_by: Option<TraceContext>,
         done: impl RequestCallback,
     ) {
+        let valid = within_limits(&request.operation).and_then(|()| request.adapt_to_mode());
         let attempts = self.attempts(&request);
-        let admitted = within_limits(&request.operation).and_then(|()| self.admit(request.requests()));
+        let admitted = valid.and_then(|()| self.admit(request.requests()));
         let in_flight = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {

@@ -105,13 +105,8 @@ impl KeyspaceDrops {
     /// Closes the keyspace's groups to new commits. Succeeds once all participants have resolved every transaction that
     /// these groups committed.
     async fn drain(&self, map: &ClusterMap, keyspace: KeyspaceId) -> Result<(), DropError> {
-        let transactional = map
-            .keyspace(keyspace)
-            .is_some_and(|found| found.may_hold_transactions());
-        if !transactional {
-            return Ok(());
-        }
-        let groups: Vec<Participant> = map.participants_of(keyspace).collect();
+        let groups = map.transactional_groups().filter(|group| group.keyspace == keyspace);
+        let groups: Vec<Participant> = groups.collect();
         try_join_all(groups.iter().map(|group| self.close(*group))).await?;
         try_join_all(groups.iter().map(|group| self.check_resolved(*group))).await?;
         Ok(())

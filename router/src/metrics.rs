@@ -262,9 +262,10 @@ fn outcome_name(error: &RequestError) -> &'static str {
 /// cause `request`.
 pub(crate) fn cause(error: &RequestError) -> &'static str {
     match error {
-        RequestError::NotEnoughReplicas { .. } | RequestError::NoMajority { .. } | RequestError::NoDataLeft => {
-            "no_quorum"
-        }
+        RequestError::NotEnoughReplicas { .. }
+        | RequestError::NoMajority { .. }
+        | RequestError::NoQuorum { .. }
+        | RequestError::NoDataLeft => "no_quorum",
         RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => "fenced",
         RequestError::Overloaded => "overload",
         RequestError::WrongGroup { .. }
@@ -281,6 +282,9 @@ pub(crate) fn cause(error: &RequestError) -> &'static str {
         RequestError::Aborted { .. } => "aborted",
         RequestError::Compacted { .. } => "compacted",
         RequestError::IllegalLevel { .. }
+        | RequestError::NotInMode { .. }
+        | RequestError::TooManySiblings
+        | RequestError::NotIncremented { .. }
         | RequestError::UnknownKeyspace { .. }
         | RequestError::Invalid { .. }
         | RequestError::TransactionIdReused { .. }

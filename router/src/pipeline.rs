@@ -11,22 +11,23 @@
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
 use crate::dispatch::{Dispatch, RoutedRequest};
 use crate::key_issuer::IdempotencyKeyGuard;
-use crate::requests::{self, SingleKeyWrite};
+use crate::requests;
 use crate::service::{KvService, map_read, map_seen, misplaced};
 use fulcrum_common::auth::Caller;
 use fulcrum_common::budget::{Budget, Share};
-use fulcrum_common::key::{bytes_of, validate_key, validate_write};
+use fulcrum_common::key::{bytes_of, validate_key};
 use fulcrum_common::limits;
-use fulcrum_common::routing::RoutingView;
+use fulcrum_common::routing::{ReadConsistency, RoutingView};
 use fulcrum_common::trace::{self, Span, SpanSide};
 use fulcrum_common::wire::batch::{
     ANSWER_BYTES, BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse, payload_bytes,
 };
+use fulcrum_common::wire::kv::SingleKeyWrite;
 use fulcrum_common::wire::rights::Needs;
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::{self, status, timeout, v1};
-use fulcrum_types::{MapVersion, RequestError, SessionToken, TraceContext};
+use fulcrum_types::{ErrorAction, MapVersion, RequestError, SessionToken, TraceContext};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -86,11 +87,18 @@ impl Outbox {
         };
         match result {
             Ok(Reply::PassthroughMany { messages, errors, .. }) if messages.len() == ids.len() => {
-                let left: Vec<usize> = errors.into_iter().map(|(place, _)| place).collect();
+                // An operation that may have been applied is not resent, because it could be a leaderless increment.
+                let not_applied = errors
+                    .iter()
+                    .filter(|(_, error)| error.action() != ErrorAction::CheckOutcome);
+                let left: Vec<usize> = not_applied.map(|(place, _)| *place).collect();
+                let mut errors = errors.iter().peekable();
                 self.fill(ids.len() - left.len(), |batch| {
                     for (place, (id, message)) in ids.iter().zip(&messages).enumerate() {
-                        if left.binary_search(&place).is_err() {
-                            batch.push_encoded(*id, kind, message);
+                        match errors.next_if(|(failed, _)| *failed == place) {
+                            None => batch.push_encoded(*id, kind, message),
+                            Some((_, error)) if left.binary_search(&place).is_err() => batch.push(&refused(*id, error)),
+                            Some(_) => {}
                         }
                     }
                 });
@@ -298,10 +306,9 @@ impl KvService {
                 let waiter = PipelineWaiter::new(id, PassthroughKind::Get, get.key.len(), outbox);
                 self.submit(view, now, Op::Get(get), until, waiter);
             }
-            Op::Put(put) => self.coalesce_write(view, now, id, SingleKeyWrite::put(put), until, coalescer, outbox),
-            Op::Delete(delete) => {
-                self.coalesce_write(view, now, id, SingleKeyWrite::delete(delete), until, coalescer, outbox)
-            }
+            Op::Put(put) => self.coalesce_write(view, now, id, put.try_into(), until, coalescer, outbox),
+            Op::Delete(delete) => self.coalesce_write(view, now, id, delete.try_into(), until, coalescer, outbox),
+            Op::Increment(add) => self.coalesce_write(view, now, id, add.try_into(), until, coalescer, outbox),
         }
     }
 
@@ -318,12 +325,12 @@ impl KvService {
         coalescer: &mut Coalescer<'a>,
         outbox: &Arc<Outbox>,
     ) {
-        let decoded = write.and_then(|write| Ok((write.keyspace(view)?, write)));
+        let decoded = write.and_then(|write| Ok((requests::keyspace(view, &write.keyspace)?, write)));
         let (keyspace, write) = match decoded {
-            Ok((keyspace, write)) if validate_write(&write.op).is_ok() => (keyspace, write),
-            Ok((_, write)) => {
+            Ok((keyspace, write)) if write.check(keyspace).is_ok() => (keyspace, write),
+            Ok((keyspace, write)) => {
                 let waiter = PipelineWaiter::new(id, PassthroughKind::Write, bytes_of(&write.op), outbox);
-                return self.submit_request(view, now, write.request(view, until), waiter);
+                return self.submit_request(view, now, Ok(requests::write_alone(keyspace, write, until)), waiter);
             }
             Err(error) => return outbox.deliver(id, PassthroughKind::Write, Err(error)),
         };
@@ -333,6 +340,8 @@ impl KvService {
             op: write.op,
             idempotency: write.idempotency,
             session: write.session,
+            quorum: write.quorum,
+            ordered_only: write.ordered_only,
             until,
         };
         if let Some(coalesced) = coalescer.take_write(single, &self.dispatch.key_issuer) {
@@ -359,8 +368,9 @@ impl KvService {
     fn submit(&self, view: &RoutingView, now: Instant, op: Op, until: Instant, waiter: PipelineWaiter) {
         let request = match op {
             Op::Get(get) => requests::get(view, get, until),
-            Op::Put(put) => requests::put(view, put, until),
-            Op::Delete(delete) => requests::delete(view, delete, until),
+            Op::Put(put) => requests::write_one(view, put, until),
+            Op::Delete(delete) => requests::write_one(view, delete, until),
+            Op::Increment(increment) => requests::write_one(view, increment, until),
         };
         self.submit_request(view, now, request, waiter);
     }
@@ -467,7 +477,7 @@ fn single_get(view: &RoutingView, id: u64, get: v1::GetRequest, until: Instant) 
         id,
         keyspace,
         key: get.key,
-        consistency: requests::consistency(keyspace, get.options)?,
+        consistency: ReadConsistency::decode(keyspace, get.options)?,
         until,
     })
 }
@@ -481,6 +491,7 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
         Op::Get(_) => "get",
         Op::Put(_) => "put",
         Op::Delete(_) => "delete",
+        Op::Increment(_) => "increment",
     };
     span.set("db.operation.name", operation);
     span
@@ -489,7 +500,7 @@ fn begin(op: &Op, asked_by: Option<TraceContext>) -> Span {
 fn kind_of(op: &Op) -> PassthroughKind {
     match op {
         Op::Get(_) => PassthroughKind::Get,
-        Op::Put(_) | Op::Delete(_) => PassthroughKind::Write,
+        Op::Put(_) | Op::Delete(_) | Op::Increment(_) => PassthroughKind::Write,
     }
 }
 
@@ -499,6 +510,7 @@ fn map_of(op: &Op) -> MapVersion {
         Op::Get(get) => map_read(get.options.as_ref()),
         Op::Put(put) => map_seen(put.session.as_ref()),
         Op::Delete(delete) => map_seen(delete.session.as_ref()),
+        Op::Increment(increment) => map_seen(increment.session.as_ref()),
     }
 }
 

@@ -38,6 +38,18 @@ impl PromotionCommand {
     }
 }
 
+/// Rejects a change of primary in a `leaderless` group.
+pub(crate) fn has_primary(view: &RoutingView, group: GroupId) -> Result<(), Status> {
+    if !view.map.is_leaderless(group) {
+        return Ok(());
+    }
+    let reason = format!(
+        "group {group} is leaderless and has no primary; nothing was changed; only sync, async, raft and paxos groups \
+         have one"
+    );
+    Err(error_to_status(&RequestError::Invalid { reason }))
+}
+
 /// A change of primary to wait for.
 pub(crate) struct PrimaryChange {
     pub(crate) group: GroupId,

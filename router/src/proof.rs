@@ -6,7 +6,7 @@
 //! - the group,
 //! - the consistency level and its proof,
 //! - the session's position,
-//! - the replicas that acknowledged a write.
+//! - the replicas that acknowledged a write, or that answered a read of a `leaderless` group.
 //!
 //! After a violation, a read can be retried, whereas a write has an unknown outcome. `fulcrum-checker` checks the same
 //! claims in recorded histories.
@@ -37,7 +37,7 @@ pub(crate) enum ViolationReason {
     Proof,
     /// The receipt's position is behind what the session has seen.
     Session,
-    /// Too few replicas acknowledged the write, or the responding replica is not among them.
+    /// Too few replicas acknowledged the request, or the responding primary is not among them.
     Acknowledgements,
 }
 
@@ -73,7 +73,7 @@ impl fmt::Display for ViolationReason {
             ViolationReason::Proof => "the receipt does not prove the level that it states",
             ViolationReason::Session => "the response is behind the log position that the session has seen",
             ViolationReason::Acknowledgements => {
-                "too few replicas acknowledged the write, or the responding replica is not among them"
+                "too few replicas acknowledged the request, or the responding primary is not among them"
             }
         })
     }
@@ -166,7 +166,15 @@ fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &C
     if claims.group != request.group {
         return Err(violated(ViolationReason::Group));
     }
+    let is_leaderless = request.keyspace.is_leaderless(request.group);
     let found = match &request.operation {
+        Operation::Read(read) if is_leaderless => with_options(table, request, claims, |options, claims| {
+            quorum_read_claims(read, options, claims)
+        }),
+        Operation::Write(requests) if is_leaderless => with_options(table, request, claims, |options, claims| {
+            let asked = requests.get(place).map_or(0, |one| one.quorum);
+            lacks_quorum(claims, asked.max(options.write_quorum))
+        }),
         Operation::Read(read) => read_claims(read, claims),
         Operation::Write(requests) if is_behind(claims.position, requests.get(place).and_then(|one| one.seen)) => {
             Some(ViolationReason::Session)
@@ -178,9 +186,34 @@ fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &C
     found.map_or(Ok(()), |reason| Err(violated(reason)))
 }
 
+/// Returns whether the achieved level is the requested one or an acceptable one, or stronger.
+fn is_accepted(read: &ReadRequest, achieved: Level) -> bool {
+    reaches(achieved, read.level) || read.acceptable.iter().any(|level| reaches(achieved, *level))
+}
+
+/// Checks the receipt of a read from a `leaderless` group.
+fn quorum_read_claims(read: &ReadRequest, options: &KeyspaceOptions, claims: &Claims) -> Option<ViolationReason> {
+    if !is_accepted(read, claims.achieved) {
+        return Some(ViolationReason::Level);
+    }
+    let has_proof = match claims.achieved {
+        Level::Linearizable => false,
+        Level::Bounded(_) => is_proved(claims, None),
+        Level::Session | Level::Eventual => true,
+    };
+    if !has_proof {
+        return Some(ViolationReason::Proof);
+    }
+    lacks_quorum(claims, read.quorum.max(options.read_quorum_at(claims.achieved)))
+}
+
+/// The responding replica need not be in the quorum, because it does not count while it takes over the data.
+fn lacks_quorum(claims: &Claims, needed: u32) -> Option<ViolationReason> {
+    (claims.acknowledged_by.count() < needed.max(1) as usize).then_some(ViolationReason::Acknowledgements)
+}
+
 fn read_claims(read: &ReadRequest, claims: &Claims) -> Option<ViolationReason> {
-    let acceptable = || read.acceptable.iter().any(|level| reaches(claims.achieved, *level));
-    if !reaches(claims.achieved, read.level) && !acceptable() {
+    if !is_accepted(read, claims.achieved) {
         return Some(ViolationReason::Level);
     }
     if !is_proved(claims, read.seen) {
@@ -201,12 +234,12 @@ fn with_options(
     claims: &Claims,
     check: impl Fn(&KeyspaceOptions, &Claims) -> Option<ViolationReason>,
 ) -> Option<ViolationReason> {
-    let reason = check(&request.keyspace.options, claims)?;
+    let reason = check(request.keyspace.options_of(request.group), claims)?;
     let view = table.view();
     match view.map.keyspace(request.keyspace.id) {
         None => Some(reason),
         Some(_) if claims.map_version > view.map.version() => check(&KeyspaceOptions::of(Mode::Async, 1), claims),
-        Some(current) => check(&current.options, claims),
+        Some(current) => check(current.options_of(request.group), claims),
     }
 }
 

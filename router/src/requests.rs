@@ -3,10 +3,9 @@
 use crate::dispatch::RoutedRequest;
 use fulcrum_common::Keyspace;
 use fulcrum_common::routing::{ReadConsistency, RequestKind, RoutingView};
-use fulcrum_common::wire::{types, v1};
-use fulcrum_types::{
-    GroupId, IdempotencyKey, Level, Mutation, Operation, Query, RequestError, SessionToken, WriteOp, WriteRequest,
-};
+use fulcrum_common::wire::kv::SingleKeyWrite;
+use fulcrum_common::wire::v1;
+use fulcrum_types::{GroupId, Level, Operation, Query, RequestError};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -15,30 +14,9 @@ pub(crate) fn keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<
     view.map.keyspace_by_name(name).ok_or_else(|| unknown_keyspace(name))
 }
 
-pub(crate) fn consistency(
-    keyspace: &Keyspace,
-    options: Option<v1::ReadOptions>,
-) -> Result<ReadConsistency, RequestError> {
-    let options = options.unwrap_or_default();
-    let level = match options.consistency {
-        Some(level) => level.try_into()?,
-        None => keyspace.options.default_level,
-    };
-    let acceptable = options
-        .acceptable
-        .into_iter()
-        .map(TryInto::try_into)
-        .collect::<Result<Vec<Level>, _>>()?;
-    Ok(ReadConsistency {
-        level,
-        acceptable,
-        session: options.session.map(Into::into),
-    })
-}
-
 pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<RoutedRequest, RequestError> {
     let keyspace = keyspace(view, &request.keyspace)?;
-    let consistency = consistency(keyspace, request.options)?;
+    let consistency = ReadConsistency::decode(keyspace, request.options)?;
     let group = keyspace.group_of(&request.key);
     Ok(RoutedRequest {
         keyspace: keyspace.clone(),
@@ -50,80 +28,30 @@ pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -
         passthrough: true,
         in_doubt: false,
         session: consistency.session,
+        ordered_only: false,
     })
 }
 
-/// A decoded write of one key.
-pub(crate) struct SingleKeyWrite {
-    keyspace: String,
-    pub(crate) op: WriteOp,
-    pub(crate) idempotency: Option<IdempotencyKey>,
-    pub(crate) session: Option<SessionToken>,
-}
-
-impl SingleKeyWrite {
-    pub(crate) fn put(request: v1::PutRequest) -> Result<Self, RequestError> {
-        let mutation = types::mutation(request.value, request.ttl_ms, request.expires_at_ms)?;
-        Ok(Self {
-            keyspace: request.keyspace,
-            op: WriteOp {
-                key: request.key,
-                condition: types::condition(request.condition),
-                mutation,
-            },
-            idempotency: request.idempotency.map(TryInto::try_into).transpose()?,
-            session: request.session.map(Into::into),
-        })
-    }
-
-    pub(crate) fn delete(request: v1::DeleteRequest) -> Result<Self, RequestError> {
-        Ok(Self {
-            keyspace: request.keyspace,
-            op: WriteOp {
-                key: request.key,
-                condition: types::condition(request.condition),
-                mutation: Mutation::Delete,
-            },
-            idempotency: request.idempotency.map(TryInto::try_into).transpose()?,
-            session: request.session.map(Into::into),
-        })
-    }
-
-    /// Returns the keyspace of the key.
-    pub(crate) fn keyspace<'a>(&self, view: &'a RoutingView) -> Result<&'a Arc<Keyspace>, RequestError> {
-        keyspace(view, &self.keyspace)
-    }
-
-    /// Returns the request to the key's group.
-    pub(crate) fn request(self, view: &RoutingView, until: Instant) -> Result<RoutedRequest, RequestError> {
-        let keyspace = self.keyspace(view)?;
-        let group = keyspace.group_of(&self.op.key);
-        let operation = Operation::Write(vec![WriteRequest {
-            idempotency: self.idempotency,
-            seen: self
-                .session
-                .as_ref()
-                .and_then(|token| token.groups.get(&group).copied()),
-            ops: vec![self.op],
-        }]);
-        Ok(RoutedRequest {
-            passthrough: true,
-            session: self.session,
-            ..write(keyspace.clone(), group, operation, until)
-        })
-    }
-}
-
-pub(crate) fn put(view: &RoutingView, request: v1::PutRequest, until: Instant) -> Result<RoutedRequest, RequestError> {
-    SingleKeyWrite::put(request)?.request(view, until)
-}
-
-pub(crate) fn delete(
+/// Returns the request of a put, delete or increment.
+pub(crate) fn write_one(
     view: &RoutingView,
-    request: v1::DeleteRequest,
+    request: impl TryInto<SingleKeyWrite, Error = RequestError>,
     until: Instant,
 ) -> Result<RoutedRequest, RequestError> {
-    SingleKeyWrite::delete(request)?.request(view, until)
+    let decoded = request.try_into()?;
+    Ok(write_alone(keyspace(view, &decoded.keyspace)?, decoded, until))
+}
+
+/// Like [`write_one`], for a decoded write.
+pub(crate) fn write_alone(keyspace: &Arc<Keyspace>, decoded: SingleKeyWrite, until: Instant) -> RoutedRequest {
+    let (group, ordered_only) = (keyspace.group_of(&decoded.op.key), decoded.ordered_only);
+    let (operation, session) = decoded.into_operation(group);
+    RoutedRequest {
+        passthrough: true,
+        session,
+        ordered_only,
+        ..write(keyspace.clone(), group, operation, until)
+    }
 }
 
 pub(crate) fn outcome(
@@ -148,11 +76,12 @@ pub(crate) fn outcome(
         passthrough: false,
         in_doubt: false,
         session: None,
+        ordered_only: false,
     })
 }
 
 /// Creates a write request to one group. The request is safe to retry: it carries the client's idempotency key, or
-/// `Dispatch` adds a router-issued key.
+/// `Dispatch` adds a router-issued key. `Dispatch` also makes the exception for increments in `leaderless` groups.
 pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operation, until: Instant) -> RoutedRequest {
     RoutedRequest {
         keyspace,
@@ -164,6 +93,7 @@ pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operatio
         passthrough: false,
         in_doubt: false,
         session: None,
+        ordered_only: false,
     }
 }
 

@@ -11,6 +11,7 @@ use crate::drops::{DropError, KeyspaceDrops};
 use fulcrum_common::Keyspace;
 use fulcrum_types::{GroupId, Participant};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,8 +45,8 @@ pub(crate) async fn follow(drops: KeyspaceDrops) {
 }
 
 /// Returns whether this router has removed the group.
-async fn remove(drops: &KeyspaceDrops, keyspace: &Keyspace, group: GroupId) -> Result<bool, DropError> {
-    if keyspace.may_hold_transactions() {
+async fn remove(drops: &KeyspaceDrops, keyspace: &Arc<Keyspace>, group: GroupId) -> Result<bool, DropError> {
+    if keyspace.for_group(group).may_hold_transactions() {
         let keyspace = keyspace.id;
         drops.check_resolved(Participant { keyspace, group }).await?;
     }
@@ -60,7 +61,6 @@ mod tests {
     use fulcrum_common::routing::{GroupClient, RoutingTable};
     use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
     use fulcrum_types::{Answered, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic};
-    use std::sync::Arc;
 
     struct SilentGroups;
 

@@ -16,9 +16,11 @@ use fulcrum_common::Keyspace;
 use fulcrum_common::limits;
 use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::trace::Span;
+use fulcrum_common::wire::kv::KeyValues;
 use fulcrum_common::wire::{status, v1};
-use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, SlotSet, TraceContext, Versioned};
+use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, SlotSet, TraceContext};
 use futures::future::try_join_all;
+use prost::Message;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -55,7 +57,7 @@ pub(crate) struct Scan {
 }
 
 struct GroupRows {
-    rows: Vec<(Bytes, Versioned)>,
+    rows: Vec<(Bytes, KeyValues)>,
     complete: bool,
     receipt: Receipt,
 }
@@ -63,7 +65,7 @@ struct GroupRows {
 impl Scan {
     pub(crate) fn new(service: KvService, request: v1::ScanRequest, until: Instant) -> Result<Self, RequestError> {
         let keyspace = service.keyspace(&request.keyspace)?;
-        let consistency = requests::consistency(&keyspace, request.options)?;
+        let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         let (start, end) = range(request.start, request.end, &request.prefix)?;
         let start = match resume_after(&request.resume_token)? {
             Some(key) => successor(&key),
@@ -141,13 +143,7 @@ impl Scan {
             }
             _ => Bytes::new(),
         };
-        let rows = rows
-            .into_iter()
-            .map(|(key, value)| v1::scan_page::Row {
-                key,
-                value: Some(value.into()),
-            })
-            .collect();
+        let rows = rows.into_iter().map(|(key, values)| values.into_row(key)).collect();
         Ok(v1::ScanPage {
             rows,
             resume_token,
@@ -166,7 +162,7 @@ impl Scan {
             for group in map.groups_of(keyspace.id) {
                 let slots = keyspace.slots.set_of(group);
                 if !slots.is_empty() {
-                    parts.push(self.part(group, slots, limit, asked_by));
+                    parts.push(self.part(keyspace.clone(), group, slots, limit, asked_by));
                 }
             }
             match try_join_all(parts).await {
@@ -178,6 +174,7 @@ impl Scan {
 
     async fn part(
         &self,
+        keyspace: Arc<Keyspace>,
         group: GroupId,
         slots: SlotSet,
         limit: u32,
@@ -191,7 +188,7 @@ impl Scan {
         };
         let operation = self.consistency.request_of_slots(group, slots, query);
         let request = RoutedRequest {
-            keyspace: self.keyspace.clone(),
+            keyspace,
             group,
             operation,
             kind: self.consistency.kind(group),
@@ -200,22 +197,32 @@ impl Scan {
             passthrough: false,
             in_doubt: false,
             session: None,
+            ordered_only: false,
         };
         let answered = self.service.dispatch.ask(request, asked_by).await?;
-        match answered.answer {
-            Answer::Rows { rows, complete } if complete || !rows.is_empty() => Ok(GroupRows {
-                rows,
-                complete,
-                receipt: answered.receipt,
-            }),
-            other => Err(unexpected(&other)),
-        }
+        let (rows, complete) = match answered.answer {
+            Answer::Rows { rows, complete } if complete || !rows.is_empty() => {
+                let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
+                (rows.collect(), complete)
+            }
+            Answer::ObjectRows { rows, complete } if complete || !rows.is_empty() => {
+                let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
+                (rows.collect(), complete)
+            }
+            other => return Err(unexpected(&other)),
+        };
+        let receipt = answered.receipt;
+        Ok(GroupRows {
+            rows,
+            complete,
+            receipt,
+        })
     }
 }
 
 /// Merges the groups' rows in key order. If some groups returned only part of the range, the result ends at the
 /// smallest of their last keys. Returns the rows and whether they cover the whole range.
-fn merge(parts: Vec<GroupRows>) -> (Vec<(Bytes, Versioned)>, bool) {
+fn merge(parts: Vec<GroupRows>) -> (Vec<(Bytes, KeyValues)>, bool) {
     let complete_up_to = parts
         .iter()
         .filter(|part| !part.complete)
@@ -231,8 +238,11 @@ fn merge(parts: Vec<GroupRows>) -> (Vec<(Bytes, Versioned)>, bool) {
 }
 
 /// Returns how many of the first rows fit into a page, at least 1.
-fn fitting(rows: &[(Bytes, Versioned)]) -> usize {
-    let sizes = rows.iter().map(|(key, value)| key.len() + value.value.len());
+fn fitting(rows: &[(Bytes, KeyValues)]) -> usize {
+    let sizes = rows.iter().map(|(key, found)| {
+        let siblings: usize = found.siblings.iter().map(Message::encoded_len).sum();
+        key.len() + found.value.as_ref().map_or(0, |value| value.value.len()) + siblings + found.context.len()
+    });
     let totals = sizes.scan(0, |total, size| {
         *total += size;
         Some(*total)
@@ -298,7 +308,7 @@ fn resume_after(token: &Bytes) -> Result<Option<Bytes>, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Epoch, Index, Level, MapVersion, Mode, NodeId, Role, StalenessBasis, Version};
+    use fulcrum_types::{Epoch, Index, Level, MapVersion, Mode, NodeId, Role, StalenessBasis, Version, Versioned};
     use std::time::Duration;
 
     fn part(keys: &[&str], complete: bool) -> GroupRows {
@@ -318,6 +328,7 @@ mod tests {
             map_version: MapVersion(1),
             rounds: 0,
             elapsed: Duration::ZERO,
+            quorum: None,
         };
         let value = Versioned {
             value: Bytes::new(),
@@ -326,7 +337,7 @@ mod tests {
         };
         let rows = keys
             .iter()
-            .map(|key| (Bytes::copy_from_slice(key.as_bytes()), value.clone()))
+            .map(|key| (Bytes::copy_from_slice(key.as_bytes()), Some(value.clone()).into()))
             .collect();
         GroupRows {
             rows,
@@ -343,7 +354,7 @@ mod tests {
                 version: Version(1),
                 expires_at_ms: 0,
             };
-            (Bytes::from_static(b"k"), value)
+            (Bytes::from_static(b"k"), KeyValues::from(Some(value)))
         };
         let third = PAGE_BYTES / 3 - 1;
         assert_eq!(
@@ -355,7 +366,7 @@ mod tests {
         assert_eq!(fitting(&[row(PAGE_BYTES), row(0)]), 1);
     }
 
-    fn keys(rows: &[(Bytes, Versioned)]) -> Vec<String> {
+    fn keys(rows: &[(Bytes, KeyValues)]) -> Vec<String> {
         rows.iter()
             .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
             .collect()

@@ -136,8 +136,8 @@ pub(crate) fn misplaced(reply: &Reply) -> RequestError {
 
 pub(crate) fn unexpected(answer: &Answer) -> RequestError {
     let kind = match answer {
-        Answer::Values(_) => "values",
-        Answer::Rows { .. } => "rows",
+        Answer::Values(_) | Answer::Objects(_) => "values",
+        Answer::Rows { .. } | Answer::ObjectRows { .. } => "rows",
         Answer::Changes { .. } => "changes",
         Answer::Written(_) => "write outcomes",
         Answer::Outcome(_) => "a stored outcome",
@@ -210,7 +210,7 @@ impl v1::kv_server::Kv for KvService {
             seen,
             until,
             span,
-            |view| requests::put(view, request, until),
+            |view| requests::write_one(view, request, until),
             one_key_response,
         )
         .await
@@ -225,10 +225,19 @@ impl v1::kv_server::Kv for KvService {
             seen,
             until,
             span,
-            |view| requests::delete(view, request, until),
+            |view| requests::write_one(view, request, until),
             one_key_response,
         )
         .await
+    }
+
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let span = begin(&request, "fulcrum.v1.Kv/Increment", "Increment");
+        let until = until(&request, self.default_deadline);
+        let request = permitted(request)?;
+        let seen = map_seen(request.session.as_ref());
+        let route = |view: &RoutingView| requests::write_one(view, request, until);
+        self.call(seen, until, span, route, one_key_response).await
     }
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {

@@ -135,6 +135,7 @@ impl Replica {
                 ),
                 ttl: None,
             },
+            context: Default::default(),
         };
         let entry = Entry {
             position: LogPosition::new(1, self.log.last().next()),

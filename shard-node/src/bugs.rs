@@ -77,9 +77,17 @@ pub enum Bug {
 pub(crate) struct Bugs {
     #[cfg(feature = "planted-bugs")]
     planted: std::collections::BTreeSet<Bug>,
+    /// Bugs for the cores of leaderless replicas.
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) leaderless: Vec<fulcrum_replication::leaderless::planted::Bug>,
 }
 
 impl Bugs {
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) fn plant_in(&self, core: &mut fulcrum_replication::leaderless::Core) {
+        self.leaderless.iter().for_each(|bug| core.plant(*bug));
+    }
+
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn plant(&mut self, bug: Bug) {
         self.planted.insert(bug);

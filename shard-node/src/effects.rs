@@ -169,7 +169,16 @@ impl Effects {
         let keyspace = self.requests.keyspace_of(group_of(observation));
         self.metrics.observe(keyspace, observation);
         match observation {
+            Observation::LeaderlessCounts {
+                group,
+                scrub_differences: objects @ 1..,
+                ..
+            } => {
+                tracing::error!(%group, keyspace, objects, "a scrub repaired objects that differed; check the disks");
+            }
             Observation::Applied { .. }
+            | Observation::SiblingsRead { .. }
+            | Observation::LeaderlessCounts { .. }
             | Observation::LockWaited { .. }
             | Observation::TransactionCommitted { .. }
             | Observation::TransactionAborted { .. } => {}
@@ -240,6 +249,8 @@ fn group_of(observation: &Observation) -> GroupId {
         | O::TransactionAborted { group, .. }
         | O::TransactionResolved { group, .. }
         | O::InvalidAbort { group, .. }
+        | O::SiblingsRead { group, .. }
+        | O::LeaderlessCounts { group, .. }
         | O::Applied { group, .. } => *group,
     }
 }

@@ -363,6 +363,26 @@ pub enum Observation {
         /// The transaction.
         id: TransactionId,
     },
+    /// A get returned more than one value for a key of a leaderless group.
+    SiblingsRead {
+        /// The group.
+        group: GroupId,
+        /// Number of values.
+        siblings: usize,
+    },
+    /// What a leaderless replica has counted since its last report.
+    LeaderlessCounts {
+        /// The group.
+        group: GroupId,
+        /// Values that lost against a concurrent write under `last_writer_wins`.
+        dropped_writes: u64,
+        /// Objects that reads repaired.
+        read_repairs: u64,
+        /// Bytes sent for background repair.
+        repair_bytes: u64,
+        /// Objects that a scrub found to be wrong.
+        scrub_differences: u64,
+    },
     /// The replica applied log entries.
     Applied {
         /// The group.

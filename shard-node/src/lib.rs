@@ -4,6 +4,7 @@
 //!
 //! - [`storage`] keeps the node's data.
 //! - `kv` is the key-value service of a group. Its [`state_machine`] applies the log.
+//! - `leaderless` serves a group that has no log.
 //! - [`event`] lists the events that drive a node and the outputs that it produces.
 //! - [`node`] turns events into outputs.
 //! - The services and the transport put events into the `inbox`. The `event_loop` passes them to the node, and
@@ -17,6 +18,7 @@ pub mod storage;
 
 mod inbox;
 mod kv;
+mod leaderless;
 
 mod bugs;
 mod cluster;

@@ -257,5 +257,13 @@ fn log_blocked(blocked: &RebuildBlocked) {
                 "cannot rebuild under-replicated groups because no live node can take another replica; add nodes"
             );
         }
+        RebuildBlocked::OnlyCopies { nodes } => {
+            let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+            tracing::warn!(
+                nodes = nodes.join(" "),
+                "cannot rebuild leaderless groups because nodes that are down may have the only copies of acknowledged \
+                 writes; start or reconnect the nodes, or give up those writes with `fulcrum node drain`"
+            );
+        }
     }
 }

@@ -27,7 +27,7 @@ use fulcrum_common::tls::{Dialer, Port, Tls};
 use fulcrum_common::{Clock, ClusterId, ClusterMap, Metadata, NodeInfo, StartError};
 use fulcrum_replication::Replica;
 use fulcrum_replication::ordered::OrderedReplica;
-use fulcrum_types::{BootId, NodeId, Role};
+use fulcrum_types::{BootId, Mode, NodeId, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -189,6 +189,8 @@ enum Holds {
     Leads,
     /// The node is in an in-sync set with other replicas. Writes to that group would wait for the node.
     Counted,
+    /// A leaderless replica with a write quorum of 1 may have the only copy of a write, and a peer can take it.
+    OnlyCopy,
     Nothing,
 }
 
@@ -198,11 +200,17 @@ impl Holds {
         if shared.clone().any(|group| group.core.role == Role::Primary) {
             return Holds::Leads;
         }
-        // Ignore `raft` and `paxos` groups. A voter stays in the configuration while it is down, and writes do not wait
-        // for it.
-        let counted = |group: &GroupStatus| !group.mode.is_voting() && group.core.configuration.is_in_sync(node);
-        match shared.any(counted) {
+        // In `raft`, `paxos` and `leaderless`, a replica stays in the configuration while it is down. Writes do not
+        // wait for it.
+        let waits = |group: &GroupStatus| matches!(group.mode, Mode::Sync | Mode::Async);
+        let has_only_copy = |group: &GroupStatus| {
+            let peers = group.leaderless.iter().flat_map(|status| &status.peers);
+            let backlogs = peers.filter(|peer| peer.reachable).map(|peer| peer.backlog);
+            group.min_in_sync == 1 && backlogs.min().is_some_and(|backlog| backlog > 0)
+        };
+        match shared.any(|group| waits(group) && group.core.configuration.is_in_sync(node)) {
             true => Holds::Counted,
+            false if groups.iter().any(has_only_copy) => Holds::OnlyCopy,
             false => Holds::Nothing,
         }
     }
@@ -210,6 +218,7 @@ impl Holds {
 
 /// Transfers every primary role that another replica can take, and waits at most `within` for the transfers. Then waits
 /// up to 1 s until the node has left the in-sync sets. The node stays in sets that have too few other members.
+/// Within the same second, leaderless replicas pass their last writes to their peers.
 async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
     inbox.event(Event::Drain);
     let mut holds = Holds::Leads;
@@ -222,8 +231,8 @@ async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
             holds = Holds::of(node, &groups);
             match holds {
                 Holds::Nothing => return,
-                Holds::Counted if checks_left == 0 => return,
-                Holds::Counted => checks_left -= 1,
+                Holds::Counted | Holds::OnlyCopy if checks_left == 0 => return,
+                Holds::Counted | Holds::OnlyCopy => checks_left -= 1,
                 Holds::Leads => {}
             }
             tokio::time::sleep(DRAIN_CHECK_EVERY).await;
@@ -238,6 +247,10 @@ async fn drain(inbox: &Inbox, node: NodeId, within: Duration) {
         Holds::Counted => tracing::warn!(
             "stopping while still in the in-sync set; writes to this node's groups stall until it is removed from \
              the set"
+        ),
+        Holds::OnlyCopy => tracing::warn!(
+            "stopping with leaderless writes that no peer has confirmed; they may be unavailable until this node \
+             returns"
         ),
         Holds::Nothing => {}
     }

@@ -3,6 +3,7 @@
 //! A node drives a keyspace's move while its routing table names it as the primary of the source. The table can be
 //! outdated, so two nodes may drive the same move for a short time. The protocol tolerates that. It also tolerates that
 //! a driver stops at any point, so the node simply drops a driver that it no longer needs.
+//! [`RoutingView::driver_of`](fulcrum_common::routing::RoutingView::driver_of) names the node for a leaderless source.
 
 use crate::metrics::MoveMetrics;
 use fulcrum_common::entropy::random_u64;
@@ -82,11 +83,11 @@ impl MoveRunner {
     /// Makes `drivers` match the routing table.
     fn update(self: &Arc<Self>, store: &ClusterStore, drivers: &mut BTreeMap<KeyspaceId, RunningDriver>) {
         let view = self.table.view();
-        let leads = |record: &SlotMove| view.primary(record.from).is_some_and(|found| found.node == self.node);
+        let leads = |id: KeyspaceId| view.map.keyspace(id).and_then(|found| view.driver_of(found)) == Some(self.node);
         drivers.retain(|keyspace, driver| {
             let assignment = view.map.keyspace(*keyspace).and_then(|found| found.assignment());
             let reason = match assignment.filter(|found| found.record.id == driver.id) {
-                Some(found) if leads(&found.record) && !driver.task.is_finished() => return true,
+                Some(_) if leads(*keyspace) && !driver.task.is_finished() => return true,
                 Some(_) => "the source has another primary",
                 None => "the move has ended",
             };
@@ -98,7 +99,7 @@ impl MoveRunner {
         });
         for keyspace in view.map.keyspaces().values() {
             if !drivers.contains_key(&keyspace.id)
-                && let Some(assignment) = keyspace.assignment().filter(|found| leads(&found.record))
+                && let Some(assignment) = keyspace.assignment().filter(|_| leads(keyspace.id))
             {
                 drivers.insert(keyspace.id, self.start(store, keyspace, assignment));
             }
@@ -122,12 +123,13 @@ impl MoveRunner {
             };
         }
         report.driver = Some((id, Progress::default()));
+        let settings = Settings::for_move(&assignment);
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),
             keyspace: keyspace.id,
             id,
-            driver: Driver::new(random_u64().max(1), assignment, Settings::default()),
+            driver: Driver::new(random_u64().max(1), assignment, settings),
             waiting_since: None,
         };
         RunningDriver {

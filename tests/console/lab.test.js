@@ -93,7 +93,7 @@ test("the filter applies to the whole page", async () => {
   await shows(page, "#headline", /^All groups of ledger accept writes$/);
   assert.doesNotMatch(
     await page.locator("#replicas, #timeline, #costs, #failovers, #sizes, #keys").allTextContents().then(String),
-    /orders|feed|stock/,
+    /orders|feed|stock|carts/,
   );
   assert.equal(await page.locator(".cell.primary").count(), 3);
   await page.selectOption("#filter", "");
@@ -139,6 +139,19 @@ test("a write shows its receipt, and the command line reads the value", async ()
   await button("Write").click();
   await shows(page, "#receipt", /refunded.*on disk atn\d.* and n\d/);
   assert.match(JSON.stringify(await lab.cli("get", "orders", "order/ü")), /refunded/);
+});
+
+test("a leaderless keyspace has ready replicas, no problem, and siblings in the key browser", async () => {
+  await page.selectOption("#filter", "carts");
+  await shows(page, "#headline", /^All groups of carts accept writes$/);
+  await eventually(async () => assert.equal(await page.locator(".cell.backup", { hasText: "ready" }).count(), 9));
+  assert.doesNotMatch(await page.textContent("#problems"), /no primary/);
+  for (const value of ["milk", "eggs"]) await lab.cli("put", "carts", "cart", value, "--blind", "--write-quorum", "3");
+  await page.fill("#search [name=prefix]", "cart");
+  await button("List").click();
+  await shows(page, "#key-list", /cart2 siblings/);
+  await shows(page, "#receipt", /(milkeggs|eggsmilk).*2 concurrent values/);
+  await page.selectOption("#filter", "");
 });
 
 test("a control needs the key and the page's own origin", async () => {

@@ -46,7 +46,7 @@ test("one command and one click play the first scenario within 10 s", async (t) 
 test("every other scenario shows its effect, and the page then equals fulcrum status", async (t) => {
   const first = await page.getAttribute("#scenario", "data-scenario");
   const ids = await page.locator("[data-play]").evaluateAll((all) => all.map((button) => button.dataset.play));
-  assert.equal(ids.length, 10);
+  assert.equal(ids.length, 14);
   for (const id of ids.filter((one) => one !== first)) {
     await t.test(id, async (t) => {
       await page.click(`[data-play="${id}"]`);
@@ -64,6 +64,7 @@ test("the trade-off picture has a bar for every mode, condition and measure", as
   const modes = new Set((await lab.cli("status")).groups.map((group) => group.mode));
   assert.deepEqual(new Set(await page.locator("tbody .mode").allTextContents()), modes);
   assert.equal(await page.locator(".picture td").count(), modes.size * 4 * 5);
+  await shows(page, "#modes", /leaderless: any one replica/);
   await picture(page.locator("#tradeoff"), "tradeoff");
 });
 

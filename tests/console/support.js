@@ -112,7 +112,7 @@ function matchesStatus(page, cluster) {
     );
     const cells = await page.locator(".cell[data-group]").evaluateAll((all) =>
       all.map((cell) => {
-        const text = cell.matches(".learner") ? "learner" : cell.textContent.replace(/^lag .*/, "in sync");
+        const text = cell.matches(".learner") ? "learner" : cell.textContent.replace(/^(lag .*|ready)$/, "in sync");
         return `g${cell.dataset.group} n${cell.closest(".row").dataset.node} ${text}`;
       }),
     );

@@ -1,6 +1,8 @@
 //! Selects the bug that is deliberately injected into a simulation run, to test that the simulation detects it. Without
 //! the feature `planted-bugs`, no bug is injected.
 
+#[cfg(feature = "planted-bugs")]
+use fulcrum_replication::leaderless::planted::Bug as LeaderlessBug;
 use fulcrum_replication::ordered::OrderedReplica;
 #[cfg(feature = "planted-bugs")]
 use fulcrum_replication::ordered::planted::Bug as CoreBug;
@@ -27,7 +29,24 @@ pub struct PlantedBug {
     /// A bug in the coordinators' core.
     #[cfg(feature = "planted-bugs")]
     pub coordinator: Option<CoordinatorBug>,
+    /// A bug that runs in the mode `leaderless` must find.
+    #[cfg(feature = "planted-bugs")]
+    pub leaderless: Option<LeaderlessPart>,
 }
+
+/// A bug of a leaderless replica.
+#[cfg(feature = "planted-bugs")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderlessPart {
+    /// A bug in the protocol core.
+    Core(LeaderlessBug),
+    /// A bug in the shard-node code around the core.
+    Node(NodeBug),
+}
+
+/// Node bugs that also affect leaderless replicas.
+#[cfg(feature = "planted-bugs")]
+const LEADERLESS_NODE_BUGS: [NodeBug; 2] = [NodeBug::SendBeforePersisted, NodeBug::SkipLeaseRecheck];
 
 /// Node bugs that a run can find without transactions.
 #[cfg(feature = "planted-bugs")]
@@ -115,6 +134,12 @@ impl PlantedBug {
         if let Some(bug) = self.node {
             _node.plant(bug);
         }
+        #[cfg(feature = "planted-bugs")]
+        match self.leaderless {
+            Some(LeaderlessPart::Core(bug)) => _node.plant_in_leaderless(bug),
+            Some(LeaderlessPart::Node(bug)) => _node.plant(bug),
+            None => {}
+        }
     }
 }
 
@@ -136,7 +161,13 @@ impl PlantedBug {
             coordinator: Some(*bug),
             ..PlantedBug::default()
         });
-        core.chain(node).chain(coordinator).collect()
+        let in_core = LeaderlessBug::ALL.iter().copied().map(LeaderlessPart::Core);
+        let leaderless = in_core.chain(LEADERLESS_NODE_BUGS.map(LeaderlessPart::Node));
+        let leaderless = leaderless.map(|bug| PlantedBug {
+            leaderless: Some(bug),
+            ..PlantedBug::default()
+        });
+        core.chain(node).chain(coordinator).chain(leaderless).collect()
     }
 
     /// Returns whether only runs with transactions can find the bug.
@@ -155,6 +186,9 @@ impl PlantedBug {
     /// options find it.
     #[must_use]
     pub fn mode(self) -> Option<Mode> {
+        if self.leaderless.is_some() {
+            return Some(Mode::Leaderless);
+        }
         match self.core? {
             CoreBug::CommitInherited
             | CoreBug::VoteTwice
@@ -188,6 +222,10 @@ impl PlantedBug {
             CoreBug::LeaseIgnoresProposal => {
                 Some("it needs a late configuration change and a primary without the metadata store")
             }
+            CoreBug::VoteWhileFrozen
+            | CoreBug::LeaveVotesWithMajority
+            | CoreBug::LeaveVotesAfterCancel
+            | CoreBug::WithdrawProposedChange => Some("only tests enable changes of the mode"),
             CoreBug::AdmitUnreachable | CoreBug::HoldWithoutLease => Some("all faults end before progress is checked"),
             _ => None,
         }
@@ -200,7 +238,11 @@ impl PlantedBug {
             (Some(bug), ..) => format!("core {bug:?}"),
             (None, Some(bug), _) => format!("node {bug:?}"),
             (None, None, Some(bug)) => format!("coordinator {bug:?}"),
-            (None, None, None) => "none".into(),
+            (None, None, None) => match self.leaderless {
+                Some(LeaderlessPart::Core(bug)) => format!("leaderless {bug:?}"),
+                Some(LeaderlessPart::Node(bug)) => format!("leaderless node {bug:?}"),
+                None => "none".into(),
+            },
         }
     }
 }

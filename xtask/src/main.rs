@@ -56,7 +56,8 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run all tests: unit tests, end-to-end tests, the simulations, and the planted bugs. The simulations cover all
-    /// modes mixed, only `raft`, only `paxos` and transactions with 200 seeds each, and slot moves with 1,000
+    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 200 seeds each, and slot
+    /// moves with 1,000
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
                       Set FULCRUM_ETCD to the path of another etcd, or to `none` to skip the tests that need it."
@@ -79,6 +80,7 @@ enum Command {
         cargo xtask sim --transactions --seeds 5000  with transactions. --seed replays one seed\n  \
         cargo xtask sim --moves --seeds 5000      with slot moves: keyspaces grow and shrink\n  \
         cargo xtask sim --mode raft --seeds 5000  only keyspaces in this mode\n  \
+        cargo xtask sim --mode leaderless         leaderless keyspaces, which run only with this flag\n  \
         cargo xtask sim -- --help                 all flags")]
     Sim(PassThrough),
     /// Check what each replication mode promises, and show what it does not promise

@@ -103,6 +103,7 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
         "--mode paxos --seeds 200",
         "--transactions --seeds 200",
         "--moves --seeds 1000",
+        "--mode leaderless --seeds 200",
         "--seeds 10",
         "--quick",
     ];

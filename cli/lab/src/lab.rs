@@ -15,11 +15,12 @@ use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 /// The keyspaces of the workload, one for each mode.
-pub const KEYSPACES: [(&str, Mode); 4] = [
+pub const KEYSPACES: [(&str, Mode); 5] = [
     ("orders", Mode::Sync),
     ("feed", Mode::Async),
     ("ledger", Mode::Raft),
     ("stock", Mode::Paxos),
+    ("carts", Mode::Leaderless),
 ];
 
 const SETTLE_WITHIN: Duration = Duration::from_secs(30);
@@ -98,12 +99,7 @@ impl Lab {
         };
         admin.placement(no_rebalancing).await?;
         for (name, mode) in KEYSPACES {
-            let spec = KeyspaceSpec {
-                mode: Some(mode.name().to_owned()),
-                groups: Some(options.groups),
-                ..KeyspaceSpec::default()
-            };
-            admin.create_keyspace(name, spec).await?;
+            admin.create_keyspace(name, spec(mode, options.groups)).await?;
         }
         let client = connect(cluster.router_address()).await?;
         let lab = Self {
@@ -183,7 +179,7 @@ impl Lab {
         self.settle().await.map(drop)
     }
 
-    /// Waits until every group has a primary that serves requests, and all its replicas are in sync.
+    /// Waits until every group serves requests, and all its replicas are in sync.
     ///
     /// # Errors
     /// A group is not healthy after 30 s.
@@ -225,6 +221,18 @@ impl Lab {
     }
 }
 
+/// The options of a keyspace of the lab. A `leaderless` keyspace has quorums of 1, so that any replica serves alone.
+pub(crate) fn spec(mode: Mode, groups: u32) -> KeyspaceSpec {
+    let quorum = (!mode.is_ordered()).then_some(1);
+    KeyspaceSpec {
+        mode: Some(mode.name().to_owned()),
+        groups: Some(groups),
+        write_quorum: quorum,
+        read_quorum: quorum,
+        ..KeyspaceSpec::default()
+    }
+}
+
 /// Rejects an address that other machines can reach. The lab has no option to allow one.
 pub(crate) fn require_loopback(address: SocketAddr) -> Result<(), LabError> {
     match address.ip().is_loopback() {
@@ -255,7 +263,7 @@ fn cluster_options(options: LabOptions) -> LocalClusterOptions {
 
 fn is_healthy(group: &GroupStatus) -> bool {
     // The in-sync set of a `raft` or `paxos` group also lists voters that are behind. A replica that can prove a
-    // staleness bound follows the current primary.
+    // staleness bound follows the current primary. In a leaderless group, it has repaired itself from all its peers.
     group.ready
         && group.replicas.iter().all(|replica| {
             group.in_sync.contains(&replica.node) && replica.epoch == group.epoch && replica.staleness.is_some()

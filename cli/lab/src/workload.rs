@@ -28,6 +28,8 @@ const IN_FLIGHT_MAX: u32 = 4096;
 const SAMPLES_MAX: usize = 65_536;
 /// Staleness bound of [`Lab::missing`].
 const READ_BACK_BOUND: Duration = Duration::from_millis(100);
+/// Number of replicas of each group.
+const REPLICAS: u32 = 3;
 
 /// The read levels, used in turn. `async` keyspaces do not support the first.
 const LEVELS: [Level; 4] = [
@@ -36,6 +38,8 @@ const LEVELS: [Level; 4] = [
     Level::Session,
     Level::Eventual,
 ];
+/// The same for `leaderless`. Its replicas prove a staleness bound by repair, which takes seconds.
+const LEADERLESS_LEVELS: [Level; 3] = [Level::Bounded(Duration::from_secs(10)), Level::Session, Level::Eventual];
 
 /// One finished request of the workload.
 #[derive(Clone, Debug)]
@@ -95,7 +99,11 @@ impl Workload {
 }
 
 /// Starts requests at the rate of the current number of clients.
-async fn generate(targets: [Arc<Target>; 4], mut clients: watch::Receiver<u32>, in_flight: Arc<Semaphore>) {
+async fn generate(
+    targets: [Arc<Target>; KEYSPACES.len()],
+    mut clients: watch::Receiver<u32>,
+    in_flight: Arc<Semaphore>,
+) {
     let mut sent = 0;
     loop {
         let rate = *clients.borrow_and_update() * CLIENT_RATE * targets.len() as u32;
@@ -129,7 +137,10 @@ impl Target {
     async fn request(&self, round: usize) {
         let number = round / 2;
         let key = format!("item/{number:07}");
-        let levels = &LEVELS[usize::from(self.mode.may_lose_writes())..];
+        let levels = match self.mode {
+            Mode::Leaderless => &LEADERLESS_LEVELS[..],
+            mode => &LEVELS[usize::from(!mode.is_strict())..],
+        };
         let level = (round % 2 == 1).then(|| levels[number % levels.len()]);
         let began = Instant::now();
         let response = match level {
@@ -152,7 +163,8 @@ impl Target {
 
     async fn write(&self, key: &str, number: usize) -> Result<Receipt, Error> {
         let value = format!("{{\"item\":{number},\"quantity\":{}}}", number % 9 + 1);
-        let written = self.keyspace.put(key, value).expires_in(TIME_TO_LIVE).await?;
+        // The key is new, so a leaderless write needs no context.
+        let written = self.keyspace.put(key, value).blind().expires_in(TIME_TO_LIVE).await?;
         lock(&self.session).observe(&written.receipt);
         Ok(written.receipt)
     }
@@ -196,6 +208,12 @@ impl Lab {
         samples.iter().filter(|sample| sample.began >= since).cloned().collect()
     }
 
+    /// The write to the keyspace of `mode` that was acknowledged last.
+    pub(crate) fn last_write(&self, mode: Mode) -> Option<Sample> {
+        let is_write = |sample: &&Sample| sample.mode == mode && sample.level.is_none() && sample.receipt.is_some();
+        lock(&self.inner.workload.samples).iter().rfind(is_write).cloned()
+    }
+
     /// Reads keys back and returns those without a value. The reads see every write that was acknowledged before the
     /// call and was not lost.
     ///
@@ -204,7 +222,11 @@ impl Lab {
     pub async fn missing(&self, keyspace: &str, keys: &[String]) -> Result<Vec<String>, LabError> {
         // `async` has no linearizable reads. A bounded read is as good for writes that are older than its bound.
         tokio::time::sleep(READ_BACK_BOUND).await;
-        let keyspace = self.client().keyspace(keyspace).at(Level::Bounded(READ_BACK_BOUND));
+        let handle = self.client().keyspace(keyspace);
+        let keyspace = match KEYSPACES.contains(&(keyspace, Mode::Leaderless)) {
+            true => handle.at(Level::Session).with_read_quorum(REPLICAS),
+            false => handle.at(Level::Bounded(READ_BACK_BOUND)),
+        };
         let mut missing = Vec::new();
         for batch in keys.chunks(MAX_BATCH_OPS) {
             for (key, item) in batch.iter().zip(keyspace.batch_get(batch).await?.items) {

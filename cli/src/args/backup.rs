@@ -24,7 +24,7 @@ Example:
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Back up all keyspaces as of one moment into a new directory. Each transaction is included completely or not at
-    /// all
+    /// all. Leaderless keyspaces are read key by key, not as of one moment
     #[command(after_help = CREATE_HELP)]
     Create(BackupCreateArgs),
     /// Check every file of a backup. Needs no cluster

@@ -10,15 +10,17 @@ pub enum KeyspaceCommand {
     /// Create a keyspace
     #[command(
         after_help = "Examples:\n  fulcrum keyspace create orders --groups 16 --replication-factor 3\n  \
-                            fulcrum keyspace create accounts --mode raft --replication-factor 5"
+                            fulcrum keyspace create accounts --mode raft --replication-factor 5\n  \
+                            fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1"
     )]
     Create(KeyspaceCreateArgs),
     /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
-    /// command with the old values.
+    /// command with the old values. A change to or from leaderless moves all slots into new groups.
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
+                            fulcrum keyspace alter carts --mode sync --resolve last-writer-wins\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
     /// Change the number of shard groups of a keyspace while it serves requests
@@ -80,18 +82,30 @@ pub enum MetadataCommand {
 pub struct KeyspaceCreateArgs {
     /// Name of the keyspace: lower-case letters, digits, - and _
     pub name: String,
-    /// Replication mode: sync, async, raft or paxos. Writes are acknowledged when durable on all in-sync replicas
-    /// (sync), on the primary (async) or on a majority (raft, paxos). In raft and paxos keyspaces, groups fail over
-    /// without the metadata store [default: sync]
+    /// Replication mode: sync, async, raft, paxos or leaderless. Writes are acknowledged when durable on all in-sync
+    /// replicas (sync), on the primary (async), on a majority (raft, paxos) or on the write quorum (leaderless). In
+    /// raft and paxos keyspaces, groups fail over without the metadata store. In leaderless keyspaces, every replica
+    /// accepts writes [default: sync]
     #[arg(long)]
     pub mode: Option<String>,
+    /// Leaderless keyspaces: what happens to concurrent writes of a key. They stay as siblings (siblings), the highest
+    /// timestamp wins (last_writer_wins), or increments add up (counter) [default: siblings]
+    #[arg(long)]
+    pub conflicts: Option<String>,
+    /// Leaderless keyspaces: replicas that must store a write [default: a majority]
+    #[arg(long, value_name = "W")]
+    pub write_quorum: Option<u32>,
+    /// Leaderless keyspaces: replicas that must answer a session read [default: a majority]
+    #[arg(long, value_name = "R")]
+    pub read_quorum: Option<u32>,
     /// Replicas per shard group. An odd number in raft and paxos keyspaces [default: 3]
     #[arg(long, value_name = "N")]
     pub replication_factor: Option<u32>,
     /// Number of shard groups [default: 8]
     #[arg(long, value_name = "N")]
     pub groups: Option<u32>,
-    /// Consistency level of reads that do not name one [default: session in async keyspaces, otherwise linearizable]
+    /// Consistency level of reads that do not name one [default: session in async and leaderless keyspaces, otherwise
+    /// linearizable]
     #[arg(long, value_name = "LEVEL")]
     pub default_level: Option<String>,
     /// When writes are synced to disk: always, interval or never. Raft and paxos keyspaces require 'always' [default:
@@ -99,7 +113,7 @@ pub struct KeyspaceCreateArgs {
     #[arg(long, value_name = "WHEN")]
     pub fsync: Option<String>,
     /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
-    /// [default: 1 in async keyspaces, otherwise a majority]
+    /// [default: 1 in async and leaderless keyspaces, otherwise a majority]
     #[arg(long, value_name = "N")]
     pub min_in_sync: Option<u32>,
     /// Character that ends the partition key, the part of a key that selects its shard group [default: none; the
@@ -129,9 +143,22 @@ pub struct KeyspaceCreateArgs {
 pub struct KeyspaceAlterArgs {
     /// Name of the keyspace
     pub name: String,
-    /// Replication mode: sync, async, raft or paxos. A raft or paxos keyspace cannot change back to sync or async
+    /// Replication mode: sync, async, raft, paxos or leaderless
     #[arg(long, group = "change")]
     pub mode: Option<String>,
+    /// With a change to leaderless: what happens to concurrent writes (siblings, last_writer_wins or counter)
+    /// [default: siblings]
+    #[arg(long, requires = "mode")]
+    pub conflicts: Option<String>,
+    /// With a change to leaderless: replicas that must store a write [default: a majority]
+    #[arg(long, requires = "mode", value_name = "W")]
+    pub write_quorum: Option<u32>,
+    /// With a change to leaderless: replicas that must answer a session read [default: a majority]
+    #[arg(long, requires = "mode", value_name = "R")]
+    pub read_quorum: Option<u32>,
+    /// With a change from leaderless: keep the sibling with the highest timestamp, and permanently drop the others
+    #[arg(long, requires = "mode", value_name = "RULE", value_parser = ["last-writer-wins"])]
+    pub resolve: Option<String>,
     /// Replicas per shard group. An odd number in raft and paxos keyspaces
     #[arg(long, group = "change", value_name = "N")]
     pub replication_factor: Option<u32>,

@@ -18,6 +18,9 @@ pub struct ImportArgs {
     /// Skip malformed and rejected records instead of stopping at the first one
     #[arg(long)]
     pub keep_going: bool,
+    /// Leaderless keyspaces: store consecutive records with the same key as siblings [default: the last record wins]
+    #[arg(long)]
+    pub siblings: bool,
     /// Records per batch
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub batch: u64,

@@ -1,6 +1,8 @@
 //! Arguments of the commands that read, write, scan and watch keys.
 
 use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
+use crate::value::Encoding;
+use bytes::Bytes;
 use clap::Args;
 use fulcrum_types::WatchToken;
 use std::time::Duration;
@@ -33,6 +35,44 @@ pub struct PutArgs {
     /// Time to live: the value expires after this time
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub ttl: Option<Duration>,
+    /// Which values the write replaces
+    #[command(flatten)]
+    pub causal: CausalArgs,
+}
+
+/// Options of a put or delete in a leaderless keyspace.
+#[derive(Clone, Debug, Args)]
+pub struct CausalArgs {
+    /// Leaderless keyspaces: replace only the values that `fulcrum get` printed with this context [default: read the
+    /// key first, and replace all values found]
+    #[arg(long, value_name = "CONTEXT", value_parser = context)]
+    pub context: Option<Bytes>,
+    /// Leaderless keyspaces: do not read the key first, and replace no value. A put then adds a sibling. With
+    /// conflicts = siblings, a delete then removes nothing
+    #[arg(long, conflicts_with = "context")]
+    pub blind: bool,
+    /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
+    #[arg(long, value_name = "W", value_parser = clap::value_parser!(u32).range(1..))]
+    pub write_quorum: Option<u32>,
+}
+
+fn context(text: &str) -> Result<Bytes, String> {
+    let context = Encoding::Hex.decode(text).map(Bytes::from);
+    context.map_err(|why| format!("{why}; use the context that `fulcrum get` printed"))
+}
+
+/// Arguments of `fulcrum increment`.
+#[derive(Clone, Debug, Args)]
+pub struct IncrementArgs {
+    /// Key of the counter
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// The number to add. A negative number subtracts
+    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    pub by: i64,
+    /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
+    #[arg(long, value_name = "W", value_parser = clap::value_parser!(u32).range(1..))]
+    pub write_quorum: Option<u32>,
 }
 
 /// Arguments of `fulcrum delete`.
@@ -44,6 +84,9 @@ pub struct DeleteArgs {
     /// Delete only if the key has this version
     #[arg(long, value_name = "VERSION")]
     pub if_version: Option<u64>,
+    /// Which values the delete removes
+    #[command(flatten)]
+    pub causal: CausalArgs,
 }
 
 /// Arguments of `fulcrum cas`.
@@ -89,7 +132,7 @@ pub struct ScanArgs {
     /// End of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub end: Option<String>,
-    /// Maximum number of rows
+    /// Maximum number of keys
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: u64,
     /// Continue an earlier scan from the token that it printed

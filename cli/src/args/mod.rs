@@ -22,7 +22,7 @@ pub use cluster::{
     MoveCommand, ReplayArgs, StatusArgs,
 };
 pub use files::{ExportArgs, ImportArgs};
-pub use keys::{CasArgs, DeleteArgs, GetArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
+pub use keys::{CasArgs, CausalArgs, DeleteArgs, GetArgs, IncrementArgs, OutcomeArgs, PutArgs, ScanArgs, WatchArgs};
 pub use lab::{LabArgs, TradeoffArgs};
 pub use placement::{NodeCommand, PlacementCommand, PlacementSetArgs};
 pub use processes::{BenchArgs, DemoArgs, DevArgs};
@@ -156,6 +156,10 @@ pub struct ReadArgs {
     /// Weaker level to accept if the requested one cannot be served (may be repeated, preferred level first)
     #[arg(long, value_name = "LEVEL")]
     pub accept: Vec<Level>,
+    /// Leaderless keyspaces: merge the values of this many replicas [default: 1 for eventual reads, otherwise the
+    /// keyspace's read quorum]
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
+    pub read_quorum: Option<u32>,
 }
 
 /// Text encoding of values.
@@ -216,10 +220,13 @@ pub enum Command {
     #[command(subcommand, after_help = "Example:\n  fulcrum keyspace create users")]
     Keyspace(KeyspaceCommand),
     /// Read a key
+    ///
+    /// A key of a leaderless keyspace can have siblings: several values that were written concurrently. The command
+    /// then prints all of them, shows how to replace them, and exits with code 10.
     #[command(after_help = "Example:\n  fulcrum get users alice --level bounded:500ms")]
     Get(GetArgs),
     /// Write a key
-    #[command(after_help = "Example:\n  fulcrum put users alice 1 --ttl 30m")]
+    #[command(after_help = "Examples:\n  fulcrum put users alice 1 --ttl 30m\n  fulcrum put carts alice pears --blind")]
     Put(PutArgs),
     /// Delete a key
     #[command(after_help = "Example:\n  fulcrum delete users alice")]
@@ -227,6 +234,13 @@ pub enum Command {
     /// Write a key only if a condition holds (compare-and-set)
     #[command(after_help = "Example:\n  fulcrum cas users alice 2 --expect 1")]
     Cas(CasArgs),
+    /// Add a number to a counter, and print the new value
+    ///
+    /// A counter is a decimal 64-bit integer. A key without a value counts as 0. A leaderless keyspace must have been
+    /// created with `--conflicts counter`. There, the printed value can lack concurrent increments, and a repeated
+    /// increment is applied again.
+    #[command(after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5")]
+    Increment(IncrementArgs),
     /// Read keys in order
     #[command(after_help = "Example:\n  fulcrum scan users --prefix a --limit 20")]
     Scan(ScanArgs),
@@ -366,6 +380,10 @@ mod tests {
             "fulcrum watch k --from w1;0; --include-current",
             "fulcrum watch k --from nonsense",
             "fulcrum put k x v --ttl 0s",
+            "fulcrum put k x v --context 0a --blind",
+            "fulcrum put k x v --context xyz",
+            "fulcrum delete k x --write-quorum 0",
+            "fulcrum increment k x 1.5",
             "fulcrum bench --workload Z",
             "fulcrum demo --nodes 2",
             "fulcrum dev --listen nowhere",

@@ -129,8 +129,10 @@ pub fn check(folder: &Path, manifest: Manifest, mut seen: impl FnMut(u64)) -> Re
         problems.push(problem(MANIFEST, reason, ANOTHER_COPY));
         return Err(problems);
     }
-    for group in manifest.keyspaces.iter().flat_map(|keyspace| &keyspace.groups) {
-        problems.extend(check_group(folder, group, &mut seen));
+    for keyspace in &manifest.keyspaces {
+        for group in &keyspace.groups {
+            problems.extend(check_group(folder, group, keyspace.settings.is_leaderless(), &mut seen));
+        }
     }
     problems.extend(unlisted_files(folder, &manifest));
     if problems.is_empty() {
@@ -166,13 +168,14 @@ fn sums(manifest: &Manifest) -> Vec<Problem> {
     problems
 }
 
-fn check_group(folder: &Path, group: &GroupEntry, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
+fn check_group(folder: &Path, group: &GroupEntry, has_siblings: bool, seen: &mut impl FnMut(u64)) -> Vec<Problem> {
     let mut problems = Vec::new();
     let (mut last, mut bytes) = (None, 0);
     for (number, entry) in (1..).zip(&group.files) {
         let state = GroupCheckState {
             last: &mut last,
             bytes: &mut bytes,
+            has_siblings,
         };
         if let Err(reason) = check_file(folder, group.id, number, entry, state, seen) {
             problems.push(problem(&entry.name, reason, ANOTHER_COPY));
@@ -192,6 +195,8 @@ fn check_group(folder: &Path, group: &GroupEntry, seen: &mut impl FnMut(u64)) ->
 struct GroupCheckState<'a> {
     last: &'a mut Option<Bytes>,
     bytes: &'a mut u64,
+    /// Whether a key may have several records.
+    has_siblings: bool,
 }
 
 fn check_file(
@@ -211,7 +216,8 @@ fn check_file(
     let mut file = DataFile::open(&path, group, number).map_err(damaged)?;
     while let Some(records) = file.next_block().map_err(damaged)? {
         for record in &records {
-            if state.last.as_ref().is_some_and(|last| *last >= record.key) {
+            let is_misplaced = |last: &Bytes| *last > record.key || (*last == record.key && !state.has_siblings);
+            if state.last.as_ref().is_some_and(is_misplaced) {
                 return Err(format!("the keys are out of order at '{}'", record.key.escape_ascii()));
             }
             *state.last = Some(record.key.clone());

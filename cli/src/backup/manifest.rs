@@ -2,6 +2,7 @@
 
 use fulcrum_common::config::duration;
 use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec};
+use fulcrum_types::Mode;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
@@ -47,11 +48,11 @@ pub struct KeyspaceEntry {
     pub receipt: String,
     /// Settings of the keyspace.
     pub settings: KeyspaceSettings,
-    /// Number of keys.
+    /// Number of keys. In all totals of the manifest, a key counts once for each of its siblings.
     pub keys: u64,
     /// Total size of keys and values in bytes.
     pub bytes: u64,
-    /// Shard groups of the keyspace.
+    /// Shard groups of the keyspace. A leaderless keyspace has one entry with all its keys, and without a log position.
     pub groups: Vec<GroupEntry>,
 }
 
@@ -103,6 +104,12 @@ pub struct KeyspaceSettings {
     pub default_level: String,
     pub fsync: String,
     pub min_in_sync: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conflicts: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_quorum: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_quorum: Option<u32>,
     pub delimiter: Option<String>,
     #[serde(with = "duration")]
     pub idempotency_retention: Duration,
@@ -118,6 +125,7 @@ pub struct KeyspaceSettings {
 
 impl From<&KeyspaceOptions> for KeyspaceSettings {
     fn from(options: &KeyspaceOptions) -> Self {
+        let is_leaderless = !options.mode.is_ordered();
         KeyspaceSettings {
             mode: options.mode.to_string(),
             replication_factor: options.replication_factor,
@@ -125,6 +133,9 @@ impl From<&KeyspaceOptions> for KeyspaceSettings {
             default_level: options.default_level.to_string(),
             fsync: options.fsync.to_string(),
             min_in_sync: options.min_in_sync,
+            conflicts: is_leaderless.then(|| options.conflicts.to_string()),
+            write_quorum: is_leaderless.then_some(options.write_quorum),
+            read_quorum: is_leaderless.then_some(options.read_quorum),
             delimiter: options.delimiter.map(String::from),
             idempotency_retention: options.idempotency_retention,
             tombstone_retention: options.tombstone_retention,
@@ -136,20 +147,30 @@ impl From<&KeyspaceOptions> for KeyspaceSettings {
 }
 
 impl KeyspaceSettings {
+    /// Whether the keyspace is leaderless. Its data files can then contain several records with the same key.
+    #[must_use]
+    pub fn is_leaderless(&self) -> bool {
+        self.mode == Mode::Leaderless.name()
+    }
+
     /// Returns the specification of a keyspace with these settings. `groups` and `replication_factor` override the
     /// backup's values.
     #[must_use]
     pub fn spec(&self, groups: Option<u32>, replication_factor: Option<u32>) -> KeyspaceSpec {
         let replicas = replication_factor.unwrap_or(self.replication_factor);
+        // The saved `min_in_sync` and quorums are valid only for the saved replication factor. With another factor, the
+        // defaults apply.
+        let is_unchanged = replicas == self.replication_factor;
         KeyspaceSpec {
             mode: Some(self.mode.clone()),
             replication_factor: Some(replicas),
             groups: Some(groups.unwrap_or(self.groups)),
             default_level: Some(self.default_level.clone()),
             fsync: Some(self.fsync.clone()),
-            // The saved `min_in_sync` is valid only for the saved replication factor. With another factor, the default
-            // applies.
-            min_in_sync: (replicas == self.replication_factor).then_some(self.min_in_sync),
+            min_in_sync: (is_unchanged && !self.is_leaderless()).then_some(self.min_in_sync),
+            conflicts: self.conflicts.clone(),
+            write_quorum: self.write_quorum.filter(|_| is_unchanged),
+            read_quorum: self.read_quorum.filter(|_| is_unchanged),
             delimiter: self.delimiter.clone(),
             idempotency_retention: Some(self.idempotency_retention),
             tombstone_retention: Some(self.tombstone_retention),

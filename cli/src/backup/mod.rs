@@ -7,7 +7,8 @@
 //! **Format.** `MANIFEST.json` ([`manifest`]) describes the cut and lists every data file with its size, number of keys
 //! and checksum. `MANIFEST.sum` contains the checksum of the manifest. A data file ([`mod@file`]) belongs to one shard
 //! group. It has a header that names the group, blocks of compressed records with a checksum each, and an end block
-//! with the number of records. Keys ascend within a group, across all its files.
+//! with the number of records. Keys ascend within a group, across all its files. In a leaderless
+//! keyspace, the siblings of a key are consecutive records.
 //!
 //! **Not included.** Versions of values are not saved: a restored value gets a new version. Backups are not encrypted.
 //! Checksums detect accidental damage, not deliberate changes.

@@ -47,9 +47,9 @@ fn pauses_of(status: &ClusterStatus) -> Option<FailoverPauses> {
     reported.reduce(FailoverPauses::or_longer)
 }
 
-/// Whether groups of the keyspace back off between consecutive failovers. `raft` and `paxos` groups do not.
+/// Whether groups of the keyspace back off between consecutive failovers. Only `sync` and `async` groups do.
 fn has_pauses(keyspace: &KeyspaceInfo) -> bool {
-    !keyspace.options.mode.is_voting()
+    keyspace.options.mode.is_ordered() && !keyspace.options.mode.is_voting()
 }
 
 /// Describes the backoff between consecutive failovers of a group.
@@ -73,8 +73,22 @@ fn total(waits: &[Wait], of: fn(&Wait) -> Duration) -> Duration {
     waits.iter().map(of).sum()
 }
 
+/// The waits of a failover. A leaderless keyspace has none.
+fn waits_of(keyspace: &KeyspaceInfo) -> Vec<Wait> {
+    match keyspace.options.mode.is_ordered() {
+        true => failover_budget(&keyspace.options),
+        false => Vec::new(),
+    }
+}
+
 fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {
-    let waits = failover_budget(&keyspace.options);
+    let waits = waits_of(keyspace);
+    if waits.is_empty() {
+        return format!(
+            "{}, leaderless\nno failovers: every replica accepts writes\n",
+            keyspace.name
+        );
+    }
     let mut table = Table::new(&[
         ("phase", Align::Left),
         ("wait", Align::Left),
@@ -103,7 +117,7 @@ fn render(keyspace: &KeyspaceInfo, paint: Paint) -> String {
 }
 
 fn as_json(keyspace: &KeyspaceInfo, pauses: Option<FailoverPauses>) -> Value {
-    let waits = failover_budget(&keyspace.options);
+    let waits = waits_of(keyspace);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let between = pauses.filter(|_| has_pauses(keyspace)).map(|pauses| {
         json!({

@@ -9,7 +9,7 @@ use fulcrum_types::{Condition, Version};
 pub async fn run(context: &Context, args: &DeleteArgs) -> CommandResult {
     let key = args.key.bytes()?;
     let (keyspace, session) = context.keyspace(&args.key.keyspace).await?;
-    let delete = keyspace.delete(&key);
+    let delete = args.causal.apply(keyspace.delete(&key));
     let delete = match args.if_version {
         Some(version) => delete.only_if(Condition::VersionIs(Version(version))),
         None => delete,

@@ -1,11 +1,12 @@
 //! `fulcrum export`: writes all records of a keyspace in key order to a file that `fulcrum import` can read.
+//! A key with siblings has one record for each of them.
 //!
 //! A regular file is renamed to its final name only when it is complete. [`crate::output_file`] describes how devices,
 //! pipes and links are written.
 
 use super::dev::StopSignals;
 use crate::args::ExportArgs;
-use crate::context::{CommandResult, Context, note};
+use crate::context::{CommandResult, Context, note, scan_at_levels};
 use crate::exit::{CliError, Exit};
 use crate::output_file::OutputFile;
 use crate::progress::ProgressDisplay;
@@ -20,12 +21,7 @@ use std::path::Path;
 pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
     let range = args.prefix.as_ref().map_or_else(Range::all, Range::prefix);
-    let scan = keyspace.scan(range);
-    let scan = args.read.accept.iter().fold(scan, |scan, level| scan.or_at(*level));
-    let scan = match args.read.level {
-        Some(level) => scan.at(level),
-        None => scan,
-    };
+    let scan = scan_at_levels(keyspace.scan(range), &args.read);
     let format = args
         .format
         .or_else(|| Format::of_name(&args.file))
@@ -41,7 +37,7 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         )),
     };
     let took = progress.finish();
-    let records = written?;
+    let (records, siblings) = written?;
     writer.finish()?;
     session.save()?;
     let to_file = args.file != Path::new("-");
@@ -49,6 +45,12 @@ pub async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
         context.print_json(&json!({"exported": records, "seconds": took.as_secs_f64()}))?;
     } else {
         note(&format!("exported {} in {}", number_of(records, "record"), span(took)));
+    }
+    if siblings > 0 {
+        note(&format!(
+            "{} belong to keys with siblings; `fulcrum import` keeps all of them only with --siblings",
+            number_of(siblings, "record")
+        ));
     }
     Ok(Exit::Ok)
 }
@@ -69,24 +71,26 @@ fn interrupted(writer: &ExportWriter) -> Result<impl Future<Output = ()> + use<>
     })
 }
 
+/// Writes all rows. Returns the number of records, and how many of them belong to keys with siblings.
 async fn copy(
     scan: Scan,
     writer: &mut ExportWriter,
     keyspace: &str,
     progress: &ProgressDisplay,
-) -> Result<u64, CliError> {
-    let mut records = 0;
+) -> Result<(u64, u64), CliError> {
+    let (mut records, mut siblings) = (0, 0);
     let mut pages = std::pin::pin!(scan.pages());
     let refused = |error| CliError::client(format!("cannot export '{keyspace}'"), &error);
     while let Some(page) = pages.try_next().await.map_err(refused)? {
         let rows = page.rows.len() as u64;
         for row in page.rows {
+            siblings += u64::from(row.siblings > 1);
             writer.write(row)?;
         }
         records += rows;
         progress.add(rows);
     }
-    Ok(records)
+    Ok((records, siblings))
 }
 
 struct ExportWriter {

@@ -6,7 +6,7 @@ use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, bytes_field};
 use crate::value::Encoding;
 use fulcrum_client::{Certificate, FailoverReport, LostEntry};
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::{GroupId, Mutation, NodeId};
 use serde_json::{Map, Value, json};
 
 /// Runs a `fulcrum failover` subcommand.
@@ -105,9 +105,12 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
     let mut text = format!("\n{} {} ({kind})\n", certificate.group, entry.position);
     for write in &entry.writes {
         let key = write.key.escape_ascii();
-        let line = match write.mutation.value() {
-            Some(value) => format!("  put {key} = {}\n", value.escape_ascii()),
-            None => format!("  delete {key}\n"),
+        let line = match &write.mutation {
+            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
+                format!("  put {key} = {}\n", value.escape_ascii())
+            }
+            Mutation::Delete => format!("  delete {key}\n"),
+            Mutation::Increment { by } => format!("  increment {key} by {by}\n"),
         };
         text.push_str(&line);
     }
@@ -140,10 +143,15 @@ fn entry_json(entry: &LostEntry) -> Value {
     let writes = entry.writes.iter().map(|write| {
         let mut object = Map::new();
         bytes_field(&mut object, "key", &write.key, Encoding::Text);
-        match write.mutation.value() {
-            Some(value) => bytes_field(&mut object, "put", value, Encoding::Text),
-            None => {
+        match &write.mutation {
+            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => {
+                bytes_field(&mut object, "put", value, Encoding::Text);
+            }
+            Mutation::Delete => {
                 object.insert("delete".to_owned(), true.into());
+            }
+            Mutation::Increment { by } => {
+                object.insert("increment".to_owned(), (*by).into());
             }
         }
         Value::Object(object)

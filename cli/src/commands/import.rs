@@ -7,10 +7,11 @@
 use crate::args::ImportArgs;
 use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, NumberedRecord, load};
+use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::progress::ProgressDisplay;
 use crate::records::{Format, LineError, ReadError, RecordReader};
 use crate::render::{count, number_of, rate, span, visible};
+use fulcrum_client::{Client, Keyspace};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
@@ -35,7 +36,10 @@ struct ReadResult {
 pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let ImportInput { bytes, name, size } = open(&args.file)?;
     let format = args.format.or_else(|| Format::of_name(&args.file));
-    let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    let (client, session) = context.client_in_session().await?;
+    let values = loaded_values(&client, args).await?;
+    let keyspace = client.keyspace(&args.keyspace);
+    let keyspace = session.session().into_iter().fold(keyspace, Keyspace::in_session);
     let (sender, source) = mpsc::channel(READ_AHEAD);
     let keep_going = args.keep_going;
     let progress = Arc::new(ProgressDisplay::of_file(&format!("import {name}"), size));
@@ -46,6 +50,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     let options = LoadOptions {
         batch: usize::try_from(args.batch).unwrap_or(1),
         parallel: usize::try_from(args.parallel).unwrap_or(1),
+        values,
     };
     let shown = Arc::clone(&progress);
     let observe = move |attempt: &BatchAttempt<'_>| {
@@ -104,6 +109,24 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
         loaded.refused.first().map(|bad| &bad.error),
         bad_total,
     )
+}
+
+/// Returns how the keyspace stores the records. A token with only the write right cannot read the keyspace's options.
+/// The import then sends puts, which a keyspace of counters rejects.
+async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValues, CliError> {
+    let found = client.admin().show_keyspace(&args.keyspace).await;
+    let values = found.as_ref().map(|keyspace| LoadedValues::of(&keyspace.options));
+    let what = || format!("cannot import siblings into '{}'", args.keyspace);
+    match (values, args.siblings) {
+        (Ok(LoadedValues::Siblings), true) => Ok(LoadedValues::Siblings),
+        (Ok(_), true) => {
+            let why = "only a leaderless keyspace with `--conflicts siblings` stores siblings; nothing was imported";
+            Err(CliError::usage(what(), why).remedy("omit --siblings, so that the last record of each key wins"))
+        }
+        (Err(error), true) => Err(CliError::client(what(), error)),
+        (Ok(LoadedValues::Counters), false) => Ok(LoadedValues::Counters),
+        (_, false) => Ok(LoadedValues::Single),
+    }
 }
 
 fn ending(

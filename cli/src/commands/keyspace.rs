@@ -5,7 +5,7 @@ use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, number_of};
-use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, Resolution};
 use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::config::duration;
 use fulcrum_types::{GroupId, RequestError};
@@ -63,6 +63,9 @@ fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
         heartbeat: args.heartbeat,
         lease: args.lease,
         grace: args.grace,
+        conflicts: args.conflicts.clone(),
+        write_quorum: args.write_quorum,
+        read_quorum: args.read_quorum,
     }
 }
 
@@ -73,13 +76,20 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         replication_factor: args.replication_factor,
         default_level: args.default_level.clone(),
         min_in_sync: args.min_in_sync,
+        conflicts: args.conflicts.clone(),
+        write_quorum: args.write_quorum,
+        read_quorum: args.read_quorum,
         ..KeyspaceSpec::default()
+    };
+    let resolution = match args.resolve {
+        Some(_) => Resolution::LastWriterWins,
+        None => Resolution::Wait,
     };
     let admin = context.client().await?.admin();
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await;
     let before = before.map_err(|error| CliError::client(&what, &error))?.options;
-    let begun = admin.alter_keyspace(name, spec).await;
+    let begun = admin.alter_keyspace_resolving(name, spec, resolution).await;
     let mut keyspace = begun.map_err(|error| CliError::change(&what, &error, LIST))?;
     warn_of(&before, keyspace.becoming.as_ref().unwrap_or(&keyspace.options));
     if let Some(target) = keyspace.becoming.take() {
@@ -106,16 +116,16 @@ fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
         ),
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
-    for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
+    // A leaderless keyspace has a write quorum instead of `min_in_sync`.
+    let compared = if after.mode.is_ordered() { 2 } else { 1 };
+    for (option, old, new) in numbers.into_iter().take(compared).filter(|(_, old, new)| new < old) {
         note(&format!(
             "warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"
         ));
     }
     let (from, to) = (before.mode, after.mode);
-    if to.is_voting() && !from.is_voting() {
-        note(&format!(
-            "warning: this cannot be undone; a {to} keyspace cannot change back to {from}"
-        ));
+    if from.is_ordered() && !to.is_ordered() {
+        note("warning: a leaderless keyspace rejects transactions, conditions, watches and linearizable reads");
     }
     if to.may_lose_writes() && !from.may_lose_writes() {
         note(
@@ -145,7 +155,8 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
     );
     let reason = format!(
         "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
-         it (see `fulcrum status {name}`)"
+         it (see `fulcrum status {name}`); a change to or from leaderless also waits for its slot moves (see \
+         `fulcrum move list {name}`)"
     );
     CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }
@@ -233,6 +244,7 @@ fn state(keyspace: &KeyspaceInfo) -> String {
     match &keyspace.becoming {
         _ if keyspace.dropping => "dropping".to_owned(),
         Some(target) if target.mode != keyspace.options.mode => format!("changing to {}", target.mode),
+        Some(target) if keyspace.scaling.is_some() => format!("changing to {}", target.mode),
         Some(_) => "changing".to_owned(),
         None => keyspace.scaling.as_ref().map_or("in use".to_owned(), scale::heading),
     }
@@ -240,18 +252,32 @@ fn state(keyspace: &KeyspaceInfo) -> String {
 
 /// Formats the options that `fulcrum keyspace alter` can change.
 fn changeable(options: &KeyspaceOptions) -> String {
+    let rules = match options.mode.is_ordered() {
+        true => format!("min_in_sync {}", options.min_in_sync),
+        false => leaderless_rules(options),
+    };
     format!(
-        "{}, {}, min_in_sync {}, default level {}",
+        "{}, {}, {rules}, default level {}",
         options.mode,
         number_of(options.replication_factor.into(), "replica"),
-        options.min_in_sync,
         options.default_level
     )
 }
 
-fn summary(options: &KeyspaceOptions) -> String {
+fn leaderless_rules(options: &KeyspaceOptions) -> String {
     format!(
-        "{}, {} of {}, default level {}, fsync {}",
+        "write_quorum {}, read_quorum {}, conflicts {}",
+        options.write_quorum, options.read_quorum, options.conflicts
+    )
+}
+
+fn summary(options: &KeyspaceOptions) -> String {
+    let rules = match options.mode.is_ordered() {
+        true => String::new(),
+        false => format!(", {}", leaderless_rules(options)),
+    };
+    format!(
+        "{}, {} of {}{rules}, default level {}, fsync {}",
         options.mode,
         number_of(options.groups.into(), "group"),
         number_of(options.replication_factor.into(), "replica"),
@@ -262,7 +288,7 @@ fn summary(options: &KeyspaceOptions) -> String {
 
 fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
     let options = &keyspace.options;
-    vec![
+    let mut rows = vec![
         ("name", keyspace.name.clone()),
         ("id", keyspace.id.to_string()),
         ("mode", options.mode.to_string()),
@@ -270,17 +296,28 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("groups", names(&keyspace.groups)),
         ("default_level", options.default_level.to_string()),
         ("fsync", options.fsync.to_string()),
-        ("min_in_sync", options.min_in_sync.to_string()),
         (
             "delimiter",
             options.delimiter.map_or("none".to_owned(), |c| c.to_string()),
         ),
+    ];
+    if !options.mode.is_ordered() {
+        rows.extend([
+            ("conflicts", options.conflicts.to_string()),
+            ("write_quorum", options.write_quorum.to_string()),
+            ("read_quorum", options.read_quorum.to_string()),
+        ]);
+        return rows;
+    }
+    rows.extend([
+        ("min_in_sync", options.min_in_sync.to_string()),
         ("idempotency_retention", duration::format(options.idempotency_retention)),
         ("tombstone_retention", duration::format(options.tombstone_retention)),
         ("heartbeat", duration::format(options.timing.heartbeat)),
         ("lease", duration::format(options.timing.lease)),
         ("grace", duration::format(options.timing.grace)),
-    ]
+    ]);
+    rows
 }
 
 pub(super) fn names(groups: &[GroupId]) -> String {
@@ -302,12 +339,16 @@ pub(super) fn as_json(keyspace: &KeyspaceInfo) -> Value {
 
 fn options_as_json(options: &KeyspaceOptions) -> Value {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let is_leaderless = !options.mode.is_ordered();
     json!({
         "mode": options.mode.name(),
         "replication_factor": options.replication_factor,
         "default_level": options.default_level.to_string(),
         "fsync": options.fsync.name(),
         "min_in_sync": options.min_in_sync,
+        "conflicts": is_leaderless.then(|| options.conflicts.name()),
+        "write_quorum": is_leaderless.then_some(options.write_quorum),
+        "read_quorum": is_leaderless.then_some(options.read_quorum),
         "delimiter": options.delimiter,
         "idempotency_retention_ms": ms(options.idempotency_retention),
         "tombstone_retention_ms": ms(options.tombstone_retention),

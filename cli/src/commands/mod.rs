@@ -20,6 +20,7 @@ pub mod tradeoff;
 pub mod cas;
 pub mod delete;
 pub mod get;
+pub mod increment;
 pub mod outcome;
 pub mod put;
 pub mod scan;

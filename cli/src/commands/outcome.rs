@@ -23,9 +23,11 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     let outcome = outcome
         .map_err(|error| CliError::client(format!("cannot look up the write to {}", args.key.named()), &error))?;
     let (state, text) = match &outcome {
-        Outcome::Known(outcomes) if outcomes.iter().any(|one| matches!(one, WriteOutcome::Applied { .. })) => {
-            ("applied", "the write was applied")
-        }
+        Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
+        Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => (
+            "not_incremented",
+            "the value is not a number, or the sum overflows; nothing was changed",
+        ),
         Outcome::Known(_) => ("condition_failed", "the condition did not hold; nothing was changed"),
         Outcome::NotSeen => (
             "not_seen",
@@ -47,6 +49,10 @@ pub async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult {
     })
 }
 
+fn is_applied(outcome: &WriteOutcome) -> bool {
+    matches!(outcome, WriteOutcome::Applied { .. } | WriteOutcome::Incremented { .. })
+}
+
 fn outcomes_json(outcome: &Outcome) -> Vec<Value> {
     let Outcome::Known(outcomes) = outcome else {
         return Vec::new();
@@ -58,6 +64,10 @@ fn outcomes_json(outcome: &Outcome) -> Vec<Value> {
         WriteOutcome::ConditionFailed { current } => {
             json!({"applied": false, "version": current.map(|version| version.0)})
         }
+        WriteOutcome::Incremented { version, value } => {
+            json!({"applied": true, "version": version.0, "value": value.to_string()})
+        }
+        other => json!({"applied": is_applied(other)}),
     };
     outcomes.iter().map(one).collect()
 }

@@ -7,7 +7,7 @@ use crate::exit::{CliError, Exit};
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of, visible};
 use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys};
-use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite, WriteOutcome};
+use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite};
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::{Condition, GroupId, Level};
 use futures::{StreamExt, stream};
@@ -209,9 +209,10 @@ impl ReplayJob<'_> {
             return Ok(done);
         }
         let written = write.only_if(Condition::UnchangedSince(lost.common)).await?;
-        Ok(match written.outcome {
-            WriteOutcome::Applied { .. } => done,
-            WriteOutcome::ConditionFailed { .. } => KeyOutcome::WrittenSince,
+        Ok(if written.applied() {
+            done
+        } else {
+            KeyOutcome::WrittenSince
         })
     }
 }

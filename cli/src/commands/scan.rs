@@ -1,7 +1,9 @@
 //! `fulcrum scan`: prints keys in order. If more keys may follow, the command prints a resume token.
+//!
+//! A key with siblings has one row for each of them.
 
 use crate::args::ScanArgs;
-use crate::context::{CommandResult, Context, note, print};
+use crate::context::{CommandResult, Context, note, print, scan_at_levels};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, bytes_field, number_of, receipt_json, visible};
 use crate::value::Encoding;
@@ -21,12 +23,7 @@ struct ScanResult {
 /// Scans a keyspace.
 pub async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let (keyspace, session) = context.keyspace(&args.keyspace).await?;
-    let scan = keyspace.scan(range(args)).limit(args.limit);
-    let scan = args.read.accept.iter().fold(scan, |scan, level| scan.or_at(*level));
-    let scan = match args.read.level {
-        Some(level) => scan.at(level),
-        None => scan,
-    };
+    let scan = scan_at_levels(keyspace.scan(range(args)).limit(args.limit), &args.read);
     let scan = match &args.resume {
         Some(token) => scan.after(resume_token(token)?),
         None => scan,
@@ -79,7 +76,12 @@ fn as_json(result: &ScanResult, encoding: Encoding) -> Value {
         let mut object = Map::new();
         bytes_field(&mut object, "key", &row.key, Encoding::Text);
         bytes_field(&mut object, "value", &row.value.value, encoding);
-        object.insert("version".to_owned(), row.value.version.0.into());
+        if row.context.is_empty() {
+            object.insert("version".to_owned(), row.value.version.0.into());
+        } else {
+            object.insert("siblings".to_owned(), row.siblings.into());
+            object.insert("context".to_owned(), Encoding::Hex.encode(&row.context).into());
+        }
         if row.value.expires_at_ms > 0 {
             object.insert("expires_at_ms".to_owned(), row.value.expires_at_ms.into());
         }
@@ -99,7 +101,12 @@ fn show(context: &Context, result: &ScanResult, encoding: Encoding) -> Result<()
             Encoding::Text => visible(&row.value.value),
             other => other.encode(&row.value.value),
         };
-        table.row([visible(&row.key), row.value.version.0.to_string(), value]);
+        let version = match row.siblings {
+            _ if row.context.is_empty() => row.value.version.0.to_string(),
+            1 => "-".to_owned(),
+            siblings => format!("{siblings} siblings"),
+        };
+        table.row([visible(&row.key), version, value]);
     }
     if !table.is_empty() {
         print(&table.render(context.paint))?;

@@ -198,6 +198,8 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
     ]);
     for group in &status.groups {
         let commit = group.replicas.iter().map(|replica| replica.commit_index.0).max();
+        // A leaderless group has no epoch, primary or log.
+        let if_ordered = |text: String| if group.mode.is_ordered() { text } else { "-".to_owned() };
         table.row([
             group.id.to_string(),
             group.keyspace.clone(),
@@ -205,10 +207,10 @@ fn groups(status: &ClusterStatus, paint: Paint) -> String {
             group.slots.to_string(),
             count(group.data().keys),
             bytes(group.data().bytes),
-            group.epoch.0.to_string(),
-            group.primary.map_or("none".to_owned(), |node| node.to_string()),
+            if_ordered(group.epoch.0.to_string()),
+            if_ordered(group.primary.map_or("none".to_owned(), |node| node.to_string())),
             nodes_in_line(&group.in_sync),
-            commit.unwrap_or(0).to_string(),
+            if_ordered(commit.unwrap_or(0).to_string()),
             lag(group),
             state(group, paint),
         ]);
@@ -226,6 +228,9 @@ fn lag(group: &GroupStatus) -> String {
         .iter()
         .filter(|replica| replica.role != Some(Role::Primary));
     match followers.max_by_key(|replica| (replica.lag_entries, replica.lag)) {
+        Some(worst) if worst.lag_entries > 0 && !group.mode.is_ordered() => {
+            format!("{}: {}", worst.node, number_of(worst.lag_entries, "write"))
+        }
         Some(worst) if worst.lag_entries > 0 => {
             let unit = if worst.lag_entries == 1 { "entry" } else { "entries" };
             format!("{}: {} {unit}, {}", worst.node, worst.lag_entries, latency(worst.lag))
@@ -247,7 +252,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
             "no majority: no answer from {missing}; start them or repair their network"
         ));
     }
-    if !group.ready {
+    if !group.ready && group.mode.is_ordered() {
         return paint.yellow("no serving primary");
     }
     let missing: Vec<String> = group
@@ -258,6 +263,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
         .map(|replica| format!("{} {}", replica.node, doing(replica)))
         .collect();
     match missing.is_empty() {
+        _ if !group.ready => paint.red(format!("no write quorum: {}", missing.join(", ")).trim_end_matches([':', ' '])),
         true => paint.green("ok"),
         false => paint.yellow(&missing.join(", ")),
     }
@@ -522,6 +528,22 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("no majority: no answer from n2 n3"), "{shown}");
         assert_eq!(as_json(&status)["groups"][0]["missing_voters"], json!([2, 3]));
+    }
+
+    #[test]
+    fn a_leaderless_group_needs_a_quorum_but_no_primary() {
+        let mut status = sample();
+        let group = &mut status.groups[0];
+        (group.mode, group.primary) = (Mode::Leaderless, None);
+        let row = |status: &ClusterStatus| {
+            let table = groups(status, Paint::plain());
+            table.split_whitespace().collect::<Vec<_>>().join(" ")
+        };
+        let shown = row(&status);
+        assert!(shown.ends_with("- - n1 n2 - n2: 3 writes n3 unreachable"), "{shown}");
+        status.groups[0].ready = false;
+        let shown = row(&status);
+        assert!(shown.ends_with("no write quorum: n3 unreachable"), "{shown}");
     }
 
     #[test]

@@ -53,13 +53,17 @@ fn render(matrix: &Matrix, paint: Paint) -> String {
     }
     let faults = matrix.conditions.iter().filter(|one| one.id != Condition::NoFault);
     let faults: String = faults.map(|one| format!("{:<15}{}\n", one.title, one.text)).collect();
+    let modes = matrix.conditions.iter().take(1).flat_map(|one| &one.modes);
+    let modes = modes.map(|one| format!("{:<15}waits for {}\n", one.mode.name(), one.waits_for));
+    let modes: String = modes.collect();
     let legend = format!(
         "p50, p99       latency of acknowledged writes\n\
          writes, reads  share answered within {} ms; reads are eventual\n\
          pause          longest time without an acknowledged write\n\
          stale          age of the oldest acknowledged write that a read missed\n\
-         lost           acknowledged writes that were missing when read back\n\n{faults}",
-        matrix.available_within_ms
+         lost           acknowledged writes that were missing when read back\n\n{modes}\n{faults}\
+         {:<15}in leaderless, these two hit the replica that the router prefers",
+        matrix.available_within_ms, ""
     );
     format!(
         "3 replicas, up to {} requests/s per mode, {} s per condition. Times in ms.\n\n{}\n{}\n",
@@ -95,7 +99,8 @@ mod tests {
     #[test]
     fn the_largest_figures_fit_in_80_columns() {
         let figures = ModeFigures {
-            mode: Mode::Async,
+            mode: Mode::Leaderless,
+            waits_for: "any one replica (W = R = 1)",
             write_p50_ms: Some(1000.0),
             write_p99_ms: Some(1000.0),
             writes_available: 0.999,
@@ -117,7 +122,7 @@ mod tests {
             }],
         };
         let text = render(&matrix, Paint::plain());
-        let row = "slow replica  async  1000.0  1000.0    99 %  100 %  60000  60000  6100";
+        let row = "slow replica  leaderless  1000.0  1000.0    99 %  100 %  60000  60000  6100";
         assert!(text.contains(row), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }

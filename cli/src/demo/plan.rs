@@ -22,6 +22,7 @@ pub(super) const fn keyspace_of(mode: Mode) -> &'static str {
         Mode::Async => "demo-async",
         Mode::Raft => "demo-raft",
         Mode::Paxos => "demo-paxos",
+        Mode::Leaderless => "demo-leaderless",
     }
 }
 

@@ -4,7 +4,7 @@
 use super::load::now;
 use super::plan::{MODES, keyspace_of, spec_of};
 use crate::exit::CliError;
-use crate::loader::{BatchAttempt, LoadOptions, NumberedRecord, load};
+use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::progress::ProgressDisplay;
 use crate::records::KeyValueRecord;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
@@ -104,6 +104,7 @@ pub(super) async fn import(
     let options = LoadOptions {
         batch: 256,
         parallel: 8,
+        values: LoadedValues::Single,
     };
     let loaded = load(&client.keyspace(name), source, options, observe, |_| true).await;
     feeding.abort();

@@ -3,7 +3,7 @@
 use super::text::is_harmful;
 use super::units::latency;
 use crate::value::Encoding;
-use fulcrum_types::{NodeId, Receipt, Role, StalenessBasis};
+use fulcrum_types::{NodeId, Receipt, StalenessBasis};
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::time::Duration;
@@ -59,48 +59,50 @@ fn exact(value: &Value) -> Cow<'_, Value> {
     })
 }
 
-/// Whether the receipt belongs to a read. Only the receipt of a write lists acknowledging replicas.
-fn is_read(receipt: &Receipt) -> bool {
-    receipt.acknowledged_by.is_empty()
+/// Formats the receipt of a read as one line: the level achieved, the replicas that answered, and the cost.
+#[must_use]
+pub fn read_receipt_line(receipt: &Receipt) -> String {
+    let mut level = format!("{} read", receipt.achieved);
+    if receipt.asked != receipt.achieved {
+        level += &format!(" (requested: {})", receipt.asked);
+    }
+    if receipt.quorum.is_some() {
+        level += &format!(" from {}", nodes(&receipt.acknowledged_by));
+    }
+    let staleness = match (receipt.staleness, receipt.basis) {
+        (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
+        (Some(bound), _) => format!("at most {} stale ({})", latency(bound), receipt.basis.name()),
+        (None, StalenessBasis::None) => "staleness unknown".to_owned(),
+        (None, basis) => format!("staleness unknown ({})", basis.name()),
+    };
+    format!("{level}, {}, {staleness}, {}", origin(receipt), cost(receipt))
 }
 
-/// Formats a receipt as one line: the level achieved, the replica that answered, and the cost.
+/// Formats the receipt of a write as one line: the replicas that stored it, and the cost.
 #[must_use]
-pub fn receipt_line(receipt: &Receipt) -> String {
-    let mut parts = Vec::new();
-    match is_read(receipt) {
-        true if receipt.asked == receipt.achieved => parts.push(format!("{} read", receipt.achieved)),
-        true => parts.push(format!("{} read (requested: {})", receipt.achieved, receipt.asked)),
-        false => {
-            let durable = if receipt.durable { "durable on" } else { "in memory on" };
-            parts.push(format!(
-                "{} write, {durable} {}",
-                receipt.mode,
-                nodes(&receipt.acknowledged_by)
-            ));
-        }
-    }
-    let role = match receipt.role {
-        Role::Primary => "primary",
-        Role::Backup => "backup",
-        Role::Learner => "learner",
+pub fn write_receipt_line(receipt: &Receipt) -> String {
+    let durable = if receipt.durable { "durable on" } else { "in memory on" };
+    let stored = format!("{} write, {durable} {}", receipt.mode, nodes(&receipt.acknowledged_by));
+    format!("{stored}, {}, {}", origin(receipt), cost(receipt))
+}
+
+/// The replica that issued the receipt, with its log position or its quorum.
+fn origin(receipt: &Receipt) -> String {
+    let (replica, group, role) = (receipt.replica, receipt.group, receipt.role.name());
+    let Some(quorum) = &receipt.quorum else {
+        let (epoch, index) = (receipt.epoch.0, receipt.index.0);
+        return format!("{replica} of {group} ({role}, epoch {epoch}), index {index}");
     };
-    parts.push(format!(
-        "{} of {} ({role}, epoch {})",
-        receipt.replica, receipt.group, receipt.epoch.0
-    ));
-    parts.push(format!("index {}", receipt.index.0));
-    if is_read(receipt) {
-        parts.push(match (receipt.staleness, receipt.basis) {
-            (Some(Duration::ZERO), _) => format!("up to date ({})", receipt.basis.name()),
-            (Some(bound), _) => format!("at most {} stale ({})", latency(bound), receipt.basis.name()),
-            (None, StalenessBasis::None) => "staleness unknown".to_owned(),
-            (None, basis) => format!("staleness unknown ({})", basis.name()),
-        });
+    let origin = format!("{replica} of {group} ({role}), quorum {}", quorum.required);
+    match quorum.siblings {
+        0 | 1 => origin,
+        siblings => format!("{origin}, {siblings} siblings"),
     }
+}
+
+fn cost(receipt: &Receipt) -> String {
     let rounds = if receipt.rounds == 1 { "round" } else { "rounds" };
-    parts.push(format!("{} {rounds} in {}", receipt.rounds, latency(receipt.elapsed)));
-    parts.join(", ")
+    format!("{} {rounds} in {}", receipt.rounds, latency(receipt.elapsed))
 }
 
 fn nodes(nodes: &[NodeId]) -> String {
@@ -121,7 +123,7 @@ pub fn bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[u8], en
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode};
+    use fulcrum_types::{Epoch, GroupId, Index, Level, MapVersion, Mode, QuorumReceipt, Role};
     use serde_json::json;
 
     fn read() -> Receipt {
@@ -141,13 +143,14 @@ mod tests {
             map_version: MapVersion(9),
             rounds: 0,
             elapsed: Duration::from_micros(120),
+            quorum: None,
         }
     }
 
     #[test]
     fn a_receipt_line_states_level_replica_and_cost() {
         assert_eq!(
-            receipt_line(&read()),
+            read_receipt_line(&read()),
             "linearizable read, n2 of g3 (primary, epoch 4), index 17, up to date (lease), 0 rounds in 120 us"
         );
         let stale = Receipt {
@@ -159,7 +162,7 @@ mod tests {
             ..read()
         };
         assert_eq!(
-            receipt_line(&stale),
+            read_receipt_line(&stale),
             "eventual read (requested: bounded:500ms), n2 of g3 (backup, epoch 4), index 17, at most 700 ms stale (heartbeat_ack), 0 rounds in 120 us"
         );
         let write = Receipt {
@@ -169,8 +172,36 @@ mod tests {
             ..read()
         };
         assert_eq!(
-            receipt_line(&write),
+            write_receipt_line(&write),
             "sync write, durable on n1+n2, n2 of g3 (primary, epoch 4), index 17, 1 round in 120 us"
+        );
+    }
+
+    #[test]
+    fn a_leaderless_receipt_line_states_replicas_quorum_and_siblings() {
+        let quorum = QuorumReceipt {
+            required: 2,
+            siblings: 3,
+            ..QuorumReceipt::default()
+        };
+        let receipt = Receipt {
+            mode: Mode::Leaderless,
+            asked: Level::Session,
+            achieved: Level::Session,
+            role: Role::Peer,
+            acknowledged_by: vec![NodeId(1), NodeId(2)],
+            durable: true,
+            basis: StalenessBasis::Quorum,
+            quorum: Some(Box::new(quorum)),
+            ..read()
+        };
+        assert_eq!(
+            read_receipt_line(&receipt),
+            "session read from n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, up to date (quorum), 0 rounds in 120 us"
+        );
+        assert_eq!(
+            write_receipt_line(&receipt),
+            "leaderless write, durable on n1+n2, n2 of g3 (peer), quorum 2, 3 siblings, 0 rounds in 120 us"
         );
     }
 

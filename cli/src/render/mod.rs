@@ -6,7 +6,7 @@ mod table;
 mod text;
 mod units;
 
-pub use json::{bytes_field, json_text, receipt_json, receipt_line};
+pub use json::{bytes_field, json_text, read_receipt_line, receipt_json, write_receipt_line};
 pub use paint::Paint;
 pub use table::{Align, Table};
 pub use text::{shorten, visible, visible_lines, width, wrap};

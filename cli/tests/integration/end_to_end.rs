@@ -42,7 +42,7 @@ fn typical_commands_work_and_data_survives_a_kill() {
     dev.kill();
     let dev = DevProcess::start(&data);
     assert_eq!(dev.json(&["get", "users", "alice"])["value"], "2");
-    assert_eq!(dev.json(&["get", "changed", "k"])["receipt"]["mode"], "raft");
+    assert_eq!(dev.json(&["get", "changed", "k"])["receipt"]["mode"], "sync");
     let again = folder.path().join("again.tsv");
     dev.ok(&["export", "users", again.to_str().unwrap()]);
     assert_eq!(std::fs::read(&again).unwrap(), exported, "the kill lost no data");
@@ -57,16 +57,12 @@ fn mode_changes(dev: &DevProcess) {
         "nothing to change"
     );
     let changed = dev.run(&["keyspace", "alter", "changed", "--mode", "raft"]);
-    assert!(text(&changed.stderr).contains("cannot be undone"), "{changed:?}");
     assert!(
         text(&changed.stdout).contains("raft, 3 replicas, min_in_sync 2, default level linearizable"),
         "{changed:?}"
     );
     let back = dev.run(&["keyspace", "alter", "changed", "--mode", "sync"]);
-    assert!(
-        text(&back.stderr).contains("cannot change from raft to sync"),
-        "{back:?}"
-    );
+    assert!(text(&back.stdout).contains("sync, 3 replicas"), "{back:?}");
 }
 
 fn keyspaces_and_keys(dev: &DevProcess) {

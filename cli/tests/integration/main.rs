@@ -7,4 +7,5 @@ mod end_to_end;
 mod records;
 mod replay;
 mod scale;
+mod siblings;
 mod support;

@@ -52,6 +52,7 @@ impl Lanes {
             Op::Get(request) => smart.first_choice(request),
             Op::Put(request) => smart.first_choice(request),
             Op::Delete(request) => smart.first_choice(request),
+            Op::Increment(request) => smart.first_choice(request),
         }
     }
 }

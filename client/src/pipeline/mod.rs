@@ -6,14 +6,15 @@
 //!
 //! When a router stream breaks, the task opens another one, if necessary to another router. It then sends all
 //! unanswered requests again. This is safe: reads change nothing, and writes carry idempotency keys. Requests that a
-//! shard-node does not answer move to the router lane.
+//! shard-node does not answer move to the router lane. An increment for a leaderless keyspace is never sent again
+//! after it may have been applied.
 //!
 //! The queues, the number of requests in flight, the message size and the time for each request are limited.
 
 mod lanes;
 mod runner;
 
-use crate::answer::{GetResult, WriteResult};
+use crate::answer::{GetResult, SiblingsResult, WriteResult};
 use crate::client::Client;
 use crate::error::{Error, UnfinishedWrite};
 use crate::identity::IdempotencyKeyGuard;
@@ -79,10 +80,11 @@ impl Pipeline {
         options: RequestOptions,
         until: Instant,
     ) -> Result<PendingResponse<GetResult>, Error> {
-        let reply = self.submit(Op::Get(request), until).await?;
+        let subject = Subject::Get(request.key.clone());
+        let reply = self.submit(Op::Get(request), false, until).await?;
         Ok(PendingResponse {
             reply,
-            request: Some(RequestContext { options, write: None }),
+            request: Some(RequestContext { options, subject }),
             finish: got,
         })
     }
@@ -90,6 +92,7 @@ impl Pipeline {
     pub(crate) async fn write(
         &self,
         op: Op,
+        is_guessed: bool,
         key_guard: Arc<IdempotencyKeyGuard>,
         options: RequestOptions,
         until: Instant,
@@ -98,28 +101,37 @@ impl Pipeline {
             Op::Get(request) => (&request.keyspace, &request.key),
             Op::Put(request) => (&request.keyspace, &request.key),
             Op::Delete(request) => (&request.keyspace, &request.key),
+            Op::Increment(request) => (&request.keyspace, &request.key),
         };
-        let write = UnfinishedWrite {
+        let write = Box::new(UnfinishedWrite {
             keyspace: keyspace.clone(),
             key: key.clone(),
             key_guard,
-        };
-        let reply = self.submit(op, until).await?;
+            is_leaderless: false,
+        });
+        let is_put = matches!(op, Op::Put(_));
+        let reply = self.submit(op, is_guessed, until).await?;
         Ok(PendingResponse {
             reply,
             request: Some(RequestContext {
                 options,
-                write: Some(Box::new(write)),
+                subject: Subject::Write { write, is_put },
             }),
             finish: written,
         })
     }
 
-    async fn submit(&self, op: Op, until: Instant) -> Result<oneshot::Receiver<PipelineResult>, Error> {
+    async fn submit(
+        &self,
+        op: Op,
+        is_guessed: bool,
+        until: Instant,
+    ) -> Result<oneshot::Receiver<PipelineResult>, Error> {
         let (reply, replied) = oneshot::channel();
         let lane = self.lanes.of(&op);
         let span = self.lanes.begin();
-        let queued = Box::new(QueuedRequest::new(op, until, reply, span));
+        let mut queued = Box::new(QueuedRequest::new(op, until, reply, span));
+        queued.is_guessed = is_guessed;
         let queued = match lane.try_send(queued) {
             Ok(()) => return Ok(replied),
             Err(mpsc::error::TrySendError::Full(queued) | mpsc::error::TrySendError::Closed(queued)) => queued,
@@ -143,9 +155,29 @@ pub struct PendingResponse<T> {
 /// Information about a request that is needed when its response arrives.
 struct RequestContext {
     options: RequestOptions,
-    /// The write's identity for an outcome lookup, or `None` for a read. It is boxed to save memory, because thousands
-    /// of requests can be pending at once.
-    write: Option<Box<UnfinishedWrite>>,
+    subject: Subject,
+}
+
+/// What a request reads or writes.
+enum Subject {
+    /// The key of a get.
+    Get(Bytes),
+    Write {
+        /// The write's identity for an outcome lookup. It is boxed to save memory, because thousands of requests can be
+        /// pending at once.
+        write: Box<UnfinishedWrite>,
+        is_put: bool,
+    },
+}
+
+impl PendingResponse<GetResult> {
+    pub(crate) fn with_siblings(self) -> PendingResponse<SiblingsResult> {
+        PendingResponse {
+            reply: self.reply,
+            request: self.request,
+            finish: |request, reply| SiblingsResult::of(got(request, reply)),
+        }
+    }
 }
 
 impl<T> Future for PendingResponse<T> {
@@ -161,24 +193,27 @@ impl<T> Future for PendingResponse<T> {
 }
 
 fn got(request: RequestContext, reply: Option<PipelineResult>) -> Result<GetResult, Error> {
+    let Subject::Get(key) = request.subject else {
+        return Err(Malformed("internal error: a write was handled as a get".into()).into());
+    };
     let got = match reply {
-        Some(Ok(EncodedResponse::Get(encoded))) => GetResult::from_wire(decode(encoded)?)?,
+        Some(Ok(EncodedResponse::Get(encoded))) => GetResult::from_wire(&key, decode(encoded)?),
         Some(Ok(_)) => return Err(Malformed("unexpected response type for a get".into()).into()),
         Some(Err(final_error)) => return Err(final_error.error()),
         None => return Err(ended()),
     };
-    request.options.observe(&got.receipt);
-    Ok(got)
+    request.options.observe_get(&key, &got);
+    got
 }
 
 fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<WriteResult, Error> {
-    let write = request
-        .write
-        .ok_or_else(|| Malformed("internal error: a get was handled as a write".into()))?;
+    let Subject::Write { mut write, is_put } = request.subject else {
+        return Err(Malformed("internal error: a get was handled as a write".into()).into());
+    };
     let reason = match reply {
         Some(Ok(EncodedResponse::Write(encoded))) => {
             let written = WriteResult::from_wire(decode(encoded)?, write.idempotency())?;
-            request.options.observe(&written.receipt);
+            request.options.observe_write(&write.key, is_put, &written);
             return Ok(written);
         }
         Some(Ok(_)) => "unexpected response type for a write".into(),
@@ -186,6 +221,7 @@ fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<Wri
         Some(Err(final_error)) => return Err(final_error.error()),
         None => ENDED.into(),
     };
+    write.is_leaderless = request.options.contexts.is_leaderless();
     Err(Error::Unknown { reason, write: *write })
 }
 

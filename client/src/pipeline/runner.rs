@@ -1,8 +1,9 @@
 //! The background task of a lane. It batches waiting requests, sends them, and matches responses to requests by id.
 
 use super::{EncodedResponse, PipelineResult};
+use crate::causal::is_wrong_guess;
 use crate::client::ClientInner;
-use crate::retry::{Retries, RetryDecision};
+use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
 use fulcrum_common::budget::{Budget, Share};
 use fulcrum_common::in_flight_table::InFlightTable;
@@ -13,6 +14,7 @@ use fulcrum_common::wire::trace::to_wire;
 use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::{Malformed, status, v1};
 use fulcrum_types::{NodeId, RequestError};
+use prost::Message;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +44,8 @@ pub(super) struct QueuedRequest {
     until: Instant,
     reply: oneshot::Sender<PipelineResult>,
     retries: Retries,
+    /// Whether the client guessed the mode or the context of this write. See [`crate::causal`].
+    pub(super) is_guessed: bool,
     /// The request's share of the lane's byte budget. Set when the lane accepts the request.
     share: Option<Share>,
     span: Span,
@@ -49,7 +53,12 @@ pub(super) struct QueuedRequest {
 
 impl QueuedRequest {
     pub(super) fn new(op: Op, until: Instant, reply: oneshot::Sender<PipelineResult>, span: Span) -> Self {
-        let retries = Retries::new(!matches!(op, Op::Get(_)));
+        let retries = match &op {
+            Op::Get(get) => Retries::of(get),
+            Op::Put(put) => Retries::of(put),
+            Op::Delete(delete) => Retries::of(delete),
+            Op::Increment(increment) => Retries::of(increment),
+        };
         let op = v1::PipelineOp {
             id: 0,
             op: Some(op),
@@ -61,6 +70,7 @@ impl QueuedRequest {
             until,
             reply,
             retries,
+            is_guessed: false,
             share: None,
             span,
         }
@@ -81,9 +91,10 @@ impl QueuedRequest {
 
     fn expire(mut self, sent: bool) {
         if sent {
-            let _ = self
-                .retries
-                .after(AttemptError::Lost("no response before the deadline".into()));
+            let lost = AttemptError::Lost("no response before the deadline".into());
+            if let RetryDecision::Fail(final_error) = self.retries.after(lost) {
+                return self.reply(Err(final_error));
+            }
         }
         let final_error = self.retries.out_of_time();
         self.reply(Err(final_error));
@@ -112,6 +123,8 @@ pub(super) struct Runner {
     in_flight: InFlightTable<Box<QueuedRequest>>,
     message: BatchBuilder<v1::PipelineOp>,
     budget: Budget,
+    /// Each write that is being sent again outside the lane holds a clone.
+    resending: Arc<()>,
 }
 
 /// Why a stream ended.
@@ -135,6 +148,7 @@ impl Runner {
             in_flight: InFlightTable::default(),
             message: BatchBuilder::default(),
             budget: Budget::new(IN_FLIGHT_BYTES_MAX),
+            resending: Arc::default(),
         }
     }
 
@@ -218,8 +232,9 @@ impl Runner {
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut queued = Vec::with_capacity(BATCH);
         while self.open || !self.idle() {
-            let room = self.in_flight.len() + self.waiting.len() < IN_FLIGHT_MAX && !self.budget.is_spent();
-            let busy = !self.idle();
+            let resending = Arc::strong_count(&self.resending) - 1;
+            let room = self.in_flight.len() + self.waiting.len() + resending < IN_FLIGHT_MAX && !self.budget.is_spent();
+            let busy = !self.idle() || resending > 0 || !room;
             tokio::select! {
                 received = answers.message() => match received {
                     Ok(Some(message)) => if let Err(malformed) = self.answered(message) {
@@ -299,13 +314,27 @@ impl Runner {
         if let RetryDecision::Fail(final_error) = queued.retries.after(AttemptError::Rejected(error))
             && !asks_router
         {
-            return queued.reply(Err(final_error));
+            return match final_error {
+                FinalError::Rejected(error) if queued.is_guessed && is_wrong_guess(&error) => self.resend(queued),
+                final_error => queued.reply(Err(final_error)),
+            };
         }
         if let LaneTarget::Node(_, routers) = &self.target {
             return retry_elsewhere(routers, queued);
         }
         let at = Instant::now() + self.inner.backoff.pause(queued.retries.failed());
         self.paused.push((at, queued));
+    }
+
+    /// Sends a write again without a guess, outside the lane. The write keeps its share of the lane's byte budget.
+    fn resend(&self, mut queued: Box<QueuedRequest>) {
+        let Some(op) = queued.op.op.take() else { return };
+        let (inner, resending) = (self.inner.clone(), self.resending.clone());
+        tokio::spawn(async move {
+            let answer = inner.write_unguessed(op, queued.until).await;
+            drop(resending);
+            queued.reply(answer.map(|written| EncodedResponse::Write(written.encode_to_vec().into())));
+        });
     }
 
     /// Handles a broken stream. Requests that were in flight return to the front of the queue, in their old order.
@@ -385,7 +414,6 @@ fn retry_elsewhere(routers: &mpsc::Sender<Box<QueuedRequest>>, queued: Box<Queue
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::retry::FinalError;
 
     /// Returns the error of a write whose deadline passes while it waits for room in the full router lane. `earlier` is
     /// the failure of the write's previous attempt.

@@ -1,6 +1,8 @@
 //! Tests of the client library against fake routers. They form one test binary, because each additional binary costs
 //! build time.
 
+mod contexts;
+mod increments;
 mod pipeline;
 mod promises;
 mod shared_stream;

@@ -124,6 +124,8 @@ async fn a_resumed_watch_repeats_an_incomplete_page_of_current_values() {
     let row = |key: &'static str| v1::scan_page::Row {
         key: key.into(),
         value: Some(v1::Value::default()),
+        siblings: Vec::new(),
+        context: Default::default(),
     };
     let page = v1::WatchResponse {
         current: vec![row("a"), row("b")],

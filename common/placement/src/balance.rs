@@ -89,14 +89,15 @@ impl Balancer {
         started
     }
 
-    /// Whether every group has a primary and exactly its replicas, all in sync on fit nodes. Relocations do not count.
+    /// Whether every group has exactly its replicas, all in sync on fit nodes, and a primary if it needs one.
+    /// Relocations do not count.
     fn is_healthy(&self, cluster_state: &ClusterState) -> bool {
         cluster_state.groups.iter().all(|(id, group)| {
             let c = &group.configuration;
             let learner = self.relocations.get(id).map(|shift| shift.to);
             let others = || c.replicas.iter().filter(|node| Some(**node) != learner);
             let in_sync = others().all(|node| self.fit.contains(node) && c.is_in_sync(*node));
-            c.primary.is_some() && in_sync && others().count() == group.wanted
+            (c.primary.is_some() || group.is_leaderless()) && in_sync && others().count() == group.wanted
         })
     }
 

@@ -67,6 +67,8 @@ pub struct GroupEntry {
     pub configuration: GroupConfiguration,
     /// Whether slots are moving in the group's keyspace. Balancing then skips the group.
     pub moving: bool,
+    /// The write quorum of a `leaderless` group. `None` in all other modes.
+    pub write_quorum: Option<usize>,
 }
 
 /// Placement timeouts and limits. They apply to the whole cluster.
@@ -132,10 +134,16 @@ impl GroupEntry {
             || self.configuration.is_in_sync(node)
     }
 
+    /// Whether the group has no primary. Its replicas join the in-sync set themselves, and leave it together with
+    /// `replicas`. A dead replica therefore stays in the set.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        self.write_quorum.is_some()
+    }
+
     /// Whether the group changes its in-sync set by votes (`raft`, `paxos`). The set then lists the voters, and a dead
     /// voter stays in it until its node leaves `replicas`.
     pub(crate) fn is_voting(&self) -> bool {
-        self.configuration.version.is_assigned_by_group()
+        self.configuration.is_voting()
     }
 }
 

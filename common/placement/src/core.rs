@@ -26,7 +26,8 @@ pub enum Effect {
         expected: ConfigVersion,
         /// Nodes that keep the group's data. This list is written to the cluster map.
         placed: Vec<NodeId>,
-        /// Nodes that have a replica of the group. This list is written to the group's configuration.
+        /// Nodes that have a replica of the group. This list is written to the group's configuration. In a leaderless
+        /// group, all other nodes leave the in-sync set.
         replicas: Vec<NodeId>,
         /// Reason for the change.
         reason: Reason,
@@ -83,6 +84,11 @@ pub enum RebuildBlocked {
     NoRoom {
         /// The groups.
         groups: Vec<GroupId>,
+    },
+    /// Nodes that are down can have the only copies of acknowledged writes of leaderless groups.
+    OnlyCopies {
+        /// The nodes.
+        nodes: BTreeSet<NodeId>,
     },
 }
 
@@ -159,7 +165,7 @@ impl Placement {
         self.note_rebuilds(now, cluster_state);
         self.balancer.observe(now, cluster_state);
         let relocations = self.balancer.relocations.clone();
-        let mut turn = Turn::new(self.leaving(now, cluster_state), relocations, cluster_state);
+        let mut turn = Turn::new(self.lost(now, cluster_state), relocations, cluster_state);
         turn.release(effects);
         turn.remove(effects);
         self.rebuild(now, &mut turn, effects);
@@ -216,17 +222,11 @@ impl Placement {
         }
     }
 
-    /// Returns the nodes that must give up all their replicas: draining nodes, and nodes that have had no lease for
-    /// `rebuild_after`.
-    fn leaving(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
+    /// Returns the nodes that have had no lease for `rebuild_after`.
+    fn lost(&self, now: Mono, cluster_state: &ClusterState) -> BTreeSet<NodeId> {
         let long = |since: &Mono| now.since(*since) >= cluster_state.settings.rebuild_after;
-        let gone = self.gone.iter().filter(|(_, since)| long(since)).map(|(node, _)| *node);
-        let draining = cluster_state
-            .nodes
-            .iter()
-            .filter(|(_, n)| n.draining)
-            .map(|(node, _)| *node);
-        gone.chain(draining).collect()
+        let gone = self.gone.iter().filter(|(_, since)| long(since));
+        gone.map(|(node, _)| *node).collect()
     }
 
     fn rebuild(&mut self, now: Mono, turn: &mut Turn, effects: &mut Vec<Effect>) {
@@ -235,9 +235,8 @@ impl Placement {
             return;
         }
         let no_room = turn.rebuild(self.room(now, turn), effects);
-        if !no_room.is_empty() {
-            self.rebuild_blocked = Some(RebuildBlocked::NoRoom { groups: no_room });
-        }
+        let no_room = (!no_room.is_empty()).then_some(RebuildBlocked::NoRoom { groups: no_room });
+        self.rebuild_blocked = turn.only_copies().or(no_room);
     }
 
     /// How many more rebuilds or relocations may start.

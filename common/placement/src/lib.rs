@@ -4,7 +4,7 @@
 //! # Guarantees
 //! - A group that has permanently lost replicas gets new ones on live nodes, spread over as many zones as possible.
 //! - Replicas and primaries are spread over the nodes by number, size and load. A new node receives its share.
-//! - No change loses a committed write, and no change triggers an endless series of further changes.
+//! - No change loses a committed write that a live node has. No change triggers an endless series of further changes.
 //! - In a healthy, balanced cluster nothing moves.
 //!
 //! # Protocol
@@ -35,6 +35,14 @@
 //!   that a replica is alive.
 //! - A group of 2n voters survives no more failures than a group of 2n - 1. Placement therefore removes a replaced
 //!   voter as soon as its replacement becomes a voter, even if other voters are dead.
+//!
+//! Groups in `leaderless` have no primary. These rules differ for them:
+//! - A learner adds itself to the in-sync set when it has taken over the data. A dead replica stays in the set.
+//! - One change removes a replica from `replicas`, from the in-sync set and from the cluster map. Its node keeps the
+//!   data until the remaining replicas have all its writes.
+//! - Dead members stay while they can have the only copies of acknowledged writes. The group then gets no learner.
+//! - A drain overrides that. Placement removes a member that is draining and has had no lease for `rebuild_after`, and
+//!   then adds its replacement. Such a rebuild does not count towards `rebuilds` once it runs.
 //!
 //! The node that runs placement keeps only timers in memory, for example how long a node has had no lease. The timers
 //! restart if placement becomes active on another node, or if the cluster state could not be read. Time without a lease

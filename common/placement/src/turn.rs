@@ -15,6 +15,9 @@ const MORE_AT_MOST: usize = 2;
 /// Working state of one placement step: the nodes whose replicas must move, and the decisions made so far.
 pub(crate) struct Turn<'a> {
     pub(crate) cluster_state: &'a ClusterState,
+    /// Nodes that have had no lease for `rebuild_after`.
+    lost: BTreeSet<NodeId>,
+    /// Nodes that must give up all their replicas, because they are lost or draining.
     leaving: BTreeSet<NodeId>,
     relocations: BTreeMap<GroupId, Shift>,
     loads: BTreeMap<NodeId, Load>,
@@ -24,13 +27,16 @@ pub(crate) struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     pub(crate) fn new(
-        leaving: BTreeSet<NodeId>,
+        lost: BTreeSet<NodeId>,
         relocations: BTreeMap<GroupId, Shift>,
         cluster_state: &'a ClusterState,
     ) -> Self {
+        let nodes = cluster_state.nodes.keys().copied();
+        let leaving = nodes.filter(|node| lost.contains(node) || cluster_state.is_draining(*node));
         Self {
             cluster_state,
-            leaving,
+            leaving: leaving.collect(),
+            lost,
             relocations,
             loads: cluster_state.loads(),
             touched: BTreeSet::new(),
@@ -86,12 +92,12 @@ impl<'a> Turn<'a> {
             if self.touched.contains(id) {
                 continue;
             }
-            let Some(node) = self.needless(*id, group) else {
+            let Some(node) = self.abandoned(group).or_else(|| self.needless(*id, group)) else {
                 continue;
             };
             let c = &group.configuration;
             let replicas: Vec<NodeId> = c.replicas.iter().copied().filter(|n| *n != node).collect();
-            let goes = |n: &NodeId| *n == node && !c.is_in_sync(*n);
+            let goes = |n: &NodeId| *n == node && (group.is_leaderless() || !c.is_in_sync(*n));
             let placed = group.placed.iter().copied().filter(|n| !goes(n)).collect();
             self.place(*id, placed, replicas, Reason::Remove, effects);
         }
@@ -99,26 +105,26 @@ impl<'a> Turn<'a> {
 
     /// Finds a replica that can be removed. A replica qualifies if it [is replaced](Self::is_replaced), or if at least
     /// `wanted` other replicas are in sync on live nodes that are not draining. During a relocation, only the replica
-    /// that it replaces qualifies.
+    /// that it replaces qualifies. [Needed members](Self::needed_dead) never qualify.
     fn needless(&self, id: GroupId, group: &GroupEntry) -> Option<NodeId> {
         let c = &group.configuration;
-        if c.replicas.len() <= group.wanted {
+        if c.replicas.len() <= group.wanted || (c.primary.is_none() && !group.is_leaderless()) {
             return None;
         }
-        let primary = c.primary?;
         let zones = zone_counts(c.replicas.iter().filter_map(|node| self.cluster_state.zone(*node)));
         let whole_without = |node: NodeId| {
             let staying = living_members(self.cluster_state, group).filter(|n| *n != node && !self.leaving.contains(n));
             staying.count() >= group.wanted
         };
-        let can_leave = |node: NodeId| whole_without(node) || self.is_replaced(group, node);
+        let needed = self.needed_dead(group);
+        let can_leave = |node| !needed.contains(&node) && (whole_without(node) || self.is_replaced(group, node));
         let relocated = self.relocations.get(&id).map(|shift| shift.from);
         let candidates = c
             .replicas
             .iter()
             .copied()
             .filter(|node| relocated.is_none_or(|from| from == *node));
-        let candidates = candidates.filter(|node| *node != primary && can_leave(*node));
+        let candidates = candidates.filter(|node| Some(*node) != c.primary && can_leave(*node));
         candidates.max_by_key(|node| {
             let crowded = self.cluster_state.zone(*node).and_then(|zone| zones.get(zone)).copied();
             let (gone, leaving) = (!self.cluster_state.is_alive(*node), self.leaving.contains(node));
@@ -142,6 +148,38 @@ impl<'a> Turn<'a> {
         let now = self.survivable(&voters).unwrap_or(0).min(usual);
         voters.retain(|voter| *voter != node);
         voters.len() >= group.wanted && self.survivable(&voters).is_some_and(|left| left >= now)
+    }
+
+    /// The dead members of a leaderless group, if they can have the only copies of acknowledged writes. A node without
+    /// a lease may be on the other side of a partition, where it still accepts writes.
+    fn needed_dead(&self, group: &GroupEntry) -> Vec<NodeId> {
+        let Some(quorum) = group.write_quorum else {
+            return Vec::new();
+        };
+        let members = group.configuration.in_sync.iter().map(|member| member.node);
+        let (living, dead): (Vec<_>, Vec<_>) = members.partition(|node| self.cluster_state.is_alive(*node));
+        match dead.len() >= quorum || living.len() + quorum <= group.wanted {
+            true => dead,
+            false => Vec::new(),
+        }
+    }
+
+    /// Finds a member of a leaderless group whose node is lost, and which an operator has given up by a drain. It goes
+    /// before its replacement joins, because the learners may be waiting for its data.
+    fn abandoned(&self, group: &GroupEntry) -> Option<NodeId> {
+        if !group.is_leaderless() || living_members(self.cluster_state, group).next().is_none() {
+            return None;
+        }
+        let mut members = group.configuration.in_sync.iter().map(|member| member.node);
+        members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
+    }
+
+    /// The lost nodes whose leaderless replicas stay until the nodes return or are drained.
+    pub(crate) fn only_copies(&self) -> Option<RebuildBlocked> {
+        let needed = self.cluster_state.groups.values().flat_map(|g| self.needed_dead(g));
+        let is_awaited = |node: &NodeId| self.lost.contains(node) && !self.cluster_state.is_draining(*node);
+        let nodes: BTreeSet<NodeId> = needed.filter(is_awaited).collect();
+        (!nodes.is_empty()).then_some(RebuildBlocked::OnlyCopies { nodes })
     }
 
     /// Number of further failures that these voters can tolerate. `None` if they have no live majority.
@@ -218,19 +256,22 @@ impl<'a> Turn<'a> {
 
     /// Whether the replica on `node` is still in sync although the node has lost its lease. Being in sync shows that
     /// the primary can still reach the replica, so the replica needs no rebuild. Always false for draining nodes. Also
-    /// false in `raft` and `paxos`, where dead voters stay in the in-sync set.
+    /// false in `raft`, `paxos` and `leaderless`, where dead replicas stay in the in-sync set.
     fn is_vouched_for(&self, group: &GroupEntry, node: NodeId) -> bool {
-        !group.is_voting() && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
+        let evicts = !group.is_voting() && !group.is_leaderless();
+        evicts && !self.cluster_state.is_draining(node) && group.configuration.is_in_sync(node)
     }
 
     /// Whether the group needs another replica and has a live primary that can bring the new replica up to date. In
-    /// `raft` and `paxos`, the primary also needs a live majority.
+    /// `raft` and `paxos`, the primary also needs a live majority. In a leaderless group, the live members must have
+    /// all writes.
     fn is_short(&self, group: &GroupEntry) -> bool {
         let c = &group.configuration;
         let voters: Vec<NodeId> = c.in_sync.iter().map(|m| m.node).collect();
         let able = !group.is_voting() || self.survivable(&voters).is_some();
         let led = able && c.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
-        led && self.staying(group).count() < group.wanted && c.replicas.len() < group.wanted + MORE_AT_MOST
+        let has_source = led || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
+        has_source && self.staying(group).count() < group.wanted && c.replicas.len() < group.wanted + MORE_AT_MOST
     }
 
     /// Whether no group is under-replicated and this step changes no group.

@@ -1,18 +1,19 @@
 //! Scenarios in which nodes die, return and drain, one per test. One more test runs random scenarios.
 
 mod balancing;
+mod leaderless;
 mod world;
 
 use fulcrum_placement::{Effect, Reason, RebuildBlocked, assess};
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_types::{GroupId, Mode, NodeId};
 use std::collections::BTreeSet;
 use world::{Rng, World};
 
 /// Creates a world from the number of nodes, zones, groups and replicas per group.
 type Create = fn(u64, u64, u64, usize) -> World;
 
-/// Constructors for a simulated cluster of `sync` groups and for one of `raft` groups.
-const KINDS: [Create; 2] = [World::new, World::voting];
+/// Constructors for simulated clusters of `sync`, `raft` and `leaderless` groups.
+const KINDS: [Create; 3] = [World::new, World::voting, World::leaderless];
 
 #[test]
 fn nothing_moves_in_a_healthy_cluster() {
@@ -66,7 +67,8 @@ fn return_in_time(create: Create) {
     assert_eq!((before, world.rebuilds), (after, 0));
     assert!(world.is_whole());
     let led: Vec<usize> = (1..=4).map(|n| world.led_by(n)).collect();
-    assert!(led.iter().all(|n| *n == 2), "primaries are not balanced again: {led:?}");
+    let share = if world.is_leaderless() { 0 } else { 2 };
+    assert_eq!(led, [share; 4], "primaries are not balanced again");
 }
 
 #[test]
@@ -229,14 +231,15 @@ fn show(effect: &Effect) -> String {
 /// end, every group must be fully replicated.
 #[test]
 fn random_failures_and_drains_end_fully_replicated() {
-    for (seed, voting) in (0..50).flat_map(|seed| [(seed, false), (seed, true)]) {
+    for (seed, mode) in (0..50).flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Leaderless].map(|mode| (seed, mode))) {
         let mut rng = Rng(seed);
         let nodes = 4 + rng.below(5);
         let wanted = if nodes > 5 { 3 + rng.below(2) as usize } else { 3 };
-        let mut world = match voting {
+        let mut world = match mode {
             // Voting groups have an odd number of replicas.
-            true => World::voting(nodes, rng.below(4), 1 + rng.below(20), wanted | 1),
-            false => World::new(nodes, rng.below(4), 1 + rng.below(20), wanted),
+            Mode::Raft => World::voting(nodes, rng.below(4), 1 + rng.below(20), wanted | 1),
+            Mode::Leaderless => World::leaderless(nodes, rng.below(4), 1 + rng.below(20), wanted),
+            _ => World::new(nodes, rng.below(4), 1 + rng.below(20), wanted),
         };
         world.catch_up = 1 + rng.below(20);
         let mut dead: BTreeSet<u64> = BTreeSet::new();
@@ -265,7 +268,9 @@ fn random_failures_and_drains_end_fully_replicated() {
         world.run_for(900);
         assert!(world.is_whole(), "seed {seed}: {:#?}", world.cluster_state.groups);
         assert_eq!(world.run_for(60), [], "seed {seed}");
-        no_single_transfer_improves_the_balance(&world, seed);
+        if mode.is_ordered() {
+            no_single_transfer_improves_the_balance(&world, seed);
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 //! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change
 //! is complete. The cluster map holds all state, so any router can continue after a crash.
 
-use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, OtherGroups, Resolution, value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
 
 /// The state of a keyspace's option changes: the change in progress, if any, and earlier mode changes.
@@ -18,6 +18,10 @@ pub struct Alteration {
     pub initial_mode: Option<Mode>,
     /// The last mode change that the groups were asked to make.
     pub mode_change: Option<ModeChange>,
+    /// Set while the keyspace changes between an ordered mode and `leaderless`.
+    pub conversion: Option<Resolution>,
+    /// The groups that do not have the keyspace's options. During a conversion, the last entry is its ordered side.
+    pub other_groups: Vec<OtherGroups>,
 }
 
 impl KeyspaceSpec {
@@ -33,6 +37,7 @@ impl KeyspaceSpec {
         };
         if *self != changeable {
             let reason = "only mode, replication_factor, default_level and min_in_sync can be changed; \
+                          conflicts and quorums can be set only with a change to leaderless; \
                           `fulcrum keyspace scale` changes the number of groups";
             return Err(value("options", reason));
         }
@@ -49,6 +54,12 @@ impl KeyspaceSpec {
             ..KeyspaceSpec::default()
         }
         .resolve()?;
+        // Earlier writes may be on only W of the old replicas. Other numbers would let quorum reads miss them.
+        if !current.mode.is_ordered() && chosen.replication_factor != current.replication_factor {
+            let reason = "a leaderless keyspace keeps its replication factor and its quorums; change to an ordered \
+                          mode and back to set them";
+            return Err(value("replication_factor", reason));
+        }
         let options = KeyspaceOptions {
             mode: chosen.mode,
             replication_factor: chosen.replication_factor,
@@ -80,7 +91,10 @@ impl Keyspace {
     /// no new transactions, but it finishes the earlier ones and reports their outcomes.
     #[must_use]
     pub fn may_hold_transactions(&self) -> bool {
-        !self.options.mode.may_lose_writes() || self.alteration.mode_change.is_some()
+        let may_hold = |other: &OtherGroups| other.options.mode.is_strict() || other.mode_change.is_some();
+        self.options.mode.is_strict()
+            || self.alteration.mode_change.is_some()
+            || self.alteration.other_groups.iter().any(may_hold)
     }
 
     /// The mode that the groups have or are changing to.
@@ -96,17 +110,12 @@ impl Keyspace {
     /// The new options are invalid, or the groups cannot change to the new mode. The keyspace is then unchanged.
     pub fn begin_alter(&mut self, spec: &KeyspaceSpec) -> Result<(), OptionsError> {
         let target = spec.applied_to(self.target())?;
-        let (from, to) = (self.requested_mode(), target.mode);
-        if from.is_voting() && !to.is_voting() {
-            let reason = format!(
-                "cannot change from {from} to {to}, and a change to {from} cannot be undone once it has begun; copy \
-                 the data to a new keyspace"
-            );
-            return Err(value("mode", reason));
-        }
         let options = &mut self.options;
-        options.replication_factor = options.replication_factor.min(target.replication_factor);
-        options.min_in_sync = options.min_in_sync.min(target.min_in_sync);
+        // The numbers of `sync` and `async` can be invalid in `raft` and `paxos`, so they wait for the new mode.
+        if !options.mode.is_voting() || target.mode.is_voting() {
+            options.replication_factor = options.replication_factor.min(target.replication_factor);
+            options.min_in_sync = options.min_in_sync.min(target.min_in_sync);
+        }
         if target.default_level != Level::Linearizable || !options.mode.may_lose_writes() {
             options.default_level = target.default_level;
         }
@@ -130,7 +139,7 @@ impl Keyspace {
     /// Takes the next step of the change in progress, if the configurations of the groups allow it. Returns whether the
     /// keyspace has changed.
     pub fn continue_alter(&mut self, groups: &[GroupConfiguration]) -> bool {
-        let Some(target) = self.alteration.becoming.clone() else {
+        let Some(target) = self.alteration.becoming.clone().filter(|_| !self.is_converting()) else {
             return false;
         };
         let from = self.requested_mode();
@@ -139,11 +148,12 @@ impl Keyspace {
         } else {
             Mode::Sync
         };
-        // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. Such
-        // a change needs this caution, because `async` disables transactions, and a change to `raft` or `paxos` cannot
-        // be cancelled.
-        let leaves_sync =
-            from == Mode::Sync && (next.is_voting() || (next == Mode::Async && self.options.mode == from));
+        // Start a change from `sync` to another mode only when all groups are ready and every replica is in sync. The
+        // reasons: `async` disables transactions, and a group that is still in `async` cannot change to `raft` or
+        // `paxos`. A return to the kind of mode that the keyspace still states cancels a change and need not wait.
+        let stated = self.options.mode;
+        let cancels = next == stated || (next.is_voting() && stated.is_voting());
+        let leaves_sync = from == Mode::Sync && next != from && !cancels;
         let is_whole = |group: &GroupConfiguration| group.replicas.iter().all(|node| group.is_in_sync(*node));
         let waits = groups.iter().any(|group| self.waits_for(group));
         if (next == from && waits) || (leaves_sync && (waits || !groups.iter().all(is_whole))) {
@@ -219,6 +229,35 @@ mod tests {
     }
 
     #[test]
+    fn raft_changes_to_async_through_sync_and_its_options_stay_valid() {
+        let mut k = keyspace(Mode::Raft);
+        change_mode(&mut k, "async").unwrap();
+        alter(&mut k, |spec| spec.replication_factor = Some(2)).unwrap();
+        for (step, stated) in [(Mode::Sync, Mode::Raft), (Mode::Async, Mode::Async)] {
+            let behind = group(&k, 3);
+            assert!(k.continue_alter(&[group(&k, 3)]));
+            assert!(!k.continue_alter(&[group(&k, 3), behind]));
+            assert_eq!((k.requested_mode(), k.options.mode), (step, stated));
+            k.options.validate().unwrap();
+        }
+        assert!(k.continue_alter(&[group(&k, 3)]));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Async, 2));
+    }
+
+    #[test]
+    fn a_change_from_raft_to_sync_can_be_cancelled_while_a_group_waits() {
+        let mut k = keyspace(Mode::Raft);
+        let unchanged = [group(&k, 3)];
+        for mode in ["sync", "raft"] {
+            change_mode(&mut k, mode).unwrap();
+            assert!(k.continue_alter(&unchanged));
+        }
+        assert!(k.continue_alter(&[group(&k, 3)]));
+        assert_eq!(k.options, KeyspaceOptions::of(Mode::Raft, 3));
+        assert_eq!(k.alteration.becoming, None);
+    }
+
+    #[test]
     fn a_cancelled_change_to_async_promises_more_only_when_the_groups_confirm_it() {
         let mut k = keyspace(Mode::Sync);
         let unchanged = [group(&k, 3)];
@@ -260,7 +299,6 @@ mod tests {
     #[test]
     fn impossible_changes_are_rejected_and_change_nothing() {
         let mut k = keyspace(Mode::Raft);
-        assert!(change_mode(&mut k, "sync").unwrap_err().contains("from raft to sync"));
         assert!(
             alter(&mut k, |spec| spec.replication_factor = Some(4))
                 .unwrap_err()

@@ -87,7 +87,7 @@ impl Scaling {
 
     /// Cancels the move in progress and drops the later ones. Returns whether that has changed anything.
     pub(crate) fn cancel(&mut self) -> bool {
-        let (Some(record), Some(scale)) = (&mut self.current, &mut self.scale) else {
+        let (Some(_), Some(scale)) = (&self.current, &mut self.scale) else {
             return false;
         };
         if scale.cancelled {
@@ -95,9 +95,16 @@ impl Scaling {
         }
         scale.cancelled = true;
         scale.moves.truncate(1);
-        record.cancelled = true;
-        record.round += 1;
+        self.cancel_move();
         true
+    }
+
+    /// Cancels only the move in progress. A later move copies its remaining slots again.
+    pub(crate) fn cancel_move(&mut self) {
+        if let Some(record) = &mut self.current {
+            (record.cancelled, record.sealed) = (true, SlotSet::EMPTY);
+            record.round += 1;
+        }
     }
 }
 
@@ -109,7 +116,9 @@ impl Keyspace {
         Some(MoveAssignment {
             source_slots: self.slots.set_of(record.from),
             destination_slots: self.slots.set_of(record.to),
-            may_lose_writes: self.options.mode.may_lose_writes(),
+            may_lose_writes: self.options_of(record.from).mode.may_lose_writes(),
+            from_leaderless: self.is_leaderless(record.from),
+            to_leaderless: self.is_leaderless(record.to),
             record,
         })
     }
@@ -125,6 +134,13 @@ impl Keyspace {
         match change {
             MoveChange::Claim { driver } => record.driver = *driver,
             MoveChange::Cancel => record.cancelled = true,
+            MoveChange::Seal(slots) => {
+                if record.cancelled || !slots.is_subset(&record.remaining) {
+                    return false;
+                }
+                (record.round, record.sealed) = (record.round + 1, **slots);
+                return true;
+            }
             MoveChange::Decide(seal) => {
                 if record.cancelled || seal.round != record.round || !seal.slots.is_subset(&record.remaining) {
                     return false;
@@ -148,7 +164,7 @@ impl Keyspace {
                 return true;
             }
         }
-        record.round += 1;
+        (record.round, record.sealed) = (record.round + 1, SlotSet::EMPTY);
         true
     }
 
@@ -162,7 +178,7 @@ impl Keyspace {
             .iter()
             .partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
         scaling.retired.extend(retired);
-        if scale.moves.is_empty() {
+        if scale.moves.is_empty() && self.alteration.conversion.is_none() {
             self.options.groups = kept.len() as u32;
             scaling.uneven = scale.cancelled && (scaling.uneven || scale.slots_moved > 0);
         }

@@ -2,7 +2,7 @@
 
 use super::plan::plan;
 use super::{ClusterMap, MapError, Unfit};
-use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS, Scale};
+use crate::keyspace::{Keyspace, KeyspaceOptions, MAX_GROUPS, PlannedMove, Scale};
 use crate::limits::MAX_CLUSTER_GROUPS;
 use crate::metadata::MAX_TXN_OPS;
 use fulcrum_types::{GroupId, KeyspaceId, MoveChange, MoveId, Traffic};
@@ -55,6 +55,9 @@ impl ClusterMap {
         };
         wanted.validate()?;
         let running = keyspace.scaling.running();
+        if keyspace.is_converting() {
+            return Err(MapError::Altering(keyspace.name));
+        }
         if running.is_some_and(|scale| scale.to_groups == request.groups && !scale.cancelled) {
             return Ok(None);
         }
@@ -69,23 +72,18 @@ impl ClusterMap {
         if moves.is_empty() {
             return Ok(None);
         }
-        keyspace.scaling.scale = Some(Scale {
-            first_move: keyspace.scaling.newest_move.next(),
-            from_groups: keyspace.options.groups,
-            to_groups: request.groups,
-            slots: moves.iter().map(|planned| planned.slots.len() as u32).sum(),
-            slots_moved: 0,
-            started_ms: request.now_ms,
-            cancelled: false,
-            moves,
-        });
-        keyspace.scaling.start_move();
+        keyspace.start_scale(request, moves);
         self.insert_keyspace(keyspace);
         Ok(Some(added))
     }
 
     /// Adds `count` groups without slots, if the limits and the live nodes allow it.
-    fn add_empty_groups(&mut self, keyspace: &Keyspace, count: usize, unfit: &Unfit) -> Result<Vec<GroupId>, MapError> {
+    pub(super) fn add_empty_groups(
+        &mut self,
+        keyspace: &Keyspace,
+        count: usize,
+        unfit: &Unfit,
+    ) -> Result<Vec<GroupId>, MapError> {
         if count == 0 {
             return Ok(Vec::new());
         }
@@ -106,7 +104,7 @@ impl ClusterMap {
         );
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
         check(what, present.count(), MAX_GROUPS_WITH_RETIRED, advice)?;
-        let replication_factor = keyspace.options.replication_factor;
+        let replication_factor = keyspace.target().replication_factor;
         let nodes = self.loads(unfit).values().filter(|load| !load.unfit).count();
         if nodes < replication_factor as usize {
             return Err(MapError::TooFewLiveNodes {
@@ -145,9 +143,24 @@ impl ClusterMap {
             return false;
         }
         keyspace.scaling.last_moves.remove(&group);
+        keyspace.alteration.remove_group(group);
         self.groups.remove(&group);
         self.note_drained(group);
         true
+    }
+
+    /// Cancels the move in progress if `group` is leaderless and takes part in it. Call this when the replicas of the
+    /// group change, because each step of the move relies on the same replicas. The scale then repeats the move.
+    pub(super) fn restart_move_of(&mut self, keyspace: KeyspaceId, group: GroupId) {
+        let takes_part = |found: &Arc<Keyspace>| {
+            let mut parties = found.scaling.current.iter().flat_map(|record| [record.from, record.to]);
+            found.is_leaderless(group) && parties.any(|party| party == group)
+        };
+        if self.keyspace(keyspace).is_some_and(takes_part)
+            && let Some(found) = self.keyspace_mut(keyspace)
+        {
+            found.scaling.cancel_move();
+        }
     }
 
     /// Returns a keyspace to change it, unless it was dropped.
@@ -158,6 +171,21 @@ impl ClusterMap {
 }
 
 impl Keyspace {
+    /// Records a scale and starts its first move.
+    pub(super) fn start_scale(&mut self, request: &ScaleRequest, moves: Vec<PlannedMove>) {
+        self.scaling.scale = Some(Scale {
+            first_move: self.scaling.newest_move.next(),
+            from_groups: self.options.groups,
+            to_groups: request.groups,
+            slots: moves.iter().map(|planned| planned.slots.len() as u32).sum(),
+            slots_moved: 0,
+            started_ms: request.now_ms,
+            cancelled: false,
+            moves,
+        });
+        self.scaling.start_move();
+    }
+
     /// Returns an error while a scale is in progress.
     pub(crate) fn check_not_scaling(&self) -> Result<(), MapError> {
         match self.scaling.running() {

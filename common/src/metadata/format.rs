@@ -38,6 +38,11 @@ struct ConfigurationV1 {
     mode_change: Option<ModeChangeV1>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left_async_in: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    leaving_votes: bool,
+    /// The version minus the revision of the key. Stored only for groups that have left `raft` or `paxos`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    version_offset: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -168,9 +173,11 @@ pub(super) fn encode_configuration(key: &str, config: &GroupConfiguration) -> Re
         primary: config.primary.map(|n| n.0),
         in_sync: config.in_sync.iter().map(|m| (m.node.0, m.data.0)).collect(),
         replicas: config.replicas.iter().map(|n| n.0).collect(),
-        version: config.version.is_assigned_by_group().then_some(config.version.0),
+        version: config.is_voting().then_some(config.version.0),
         mode_change: config.mode_change.map(ModeChangeV1::of),
         left_async_in: Some(config.left_async_in.0).filter(|epoch| *epoch > 0),
+        leaving_votes: config.leaving_votes,
+        version_offset: config.has_left_votes().then(|| config.version_offset()),
     };
     encode(key, &stored)
 }
@@ -182,8 +189,9 @@ pub(super) fn decode_configuration(
     revision: ConfigVersion,
 ) -> Result<GroupConfiguration, StoreError> {
     let stored: ConfigurationV1 = decode(key, bytes)?;
+    let after_votes = stored.version_offset.map(|offset| offset.saturating_add(revision.0));
     let configuration = GroupConfiguration {
-        version: ConfigVersion(stored.version.unwrap_or_default()),
+        version: ConfigVersion(after_votes.or(stored.version).unwrap_or_default()),
         epoch: Epoch(stored.epoch),
         primary: stored.primary.map(NodeId),
         in_sync: stored
@@ -192,9 +200,10 @@ pub(super) fn decode_configuration(
             .map(|(node, data)| Member::new(node, data))
             .collect(),
         replicas: stored.replicas.into_iter().map(NodeId).collect(),
-        replicas_version: ConfigVersion::ZERO,
+        replicas_version: after_votes.map_or(ConfigVersion::ZERO, |_| revision),
         mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
         left_async_in: Epoch(stored.left_async_in.unwrap_or_default()),
+        leaving_votes: stored.leaving_votes,
     };
     Ok(configuration.stored_in(revision))
 }
@@ -274,6 +283,7 @@ mod tests {
                 to: fulcrum_types::Mode::Raft,
             }),
             left_async_in: Epoch(1),
+            leaving_votes: false,
         };
         let bytes = encode_configuration("g1", &config).unwrap();
         let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209,"mode_change":{"number":2,"to":"raft"},"left_async_in":1}"#;
@@ -281,6 +291,35 @@ mod tests {
         let read = decode_configuration("g1", &bytes, ConfigVersion(9)).unwrap();
         assert_eq!((read.version, read.store_version()), (config.version, ConfigVersion(9)));
         assert_eq!(read, config.stored_in(ConfigVersion(9)));
+    }
+
+    #[test]
+    fn every_write_raises_the_version_of_a_group_that_has_left_raft() {
+        let stored_at = |config: &GroupConfiguration, revision| {
+            let bytes = encode_configuration("g1", config).unwrap();
+            let read = decode_configuration("g1", &bytes, ConfigVersion(revision)).unwrap();
+            assert_eq!(read, config.clone().stored_in(ConfigVersion(revision)));
+            read
+        };
+        let frozen = GroupConfiguration {
+            version: ConfigVersion::first_of(Epoch(1)).next(),
+            epoch: Epoch(1),
+            leaving_votes: true,
+            ..GroupConfiguration::default()
+        };
+        let frozen = stored_at(&frozen, 500);
+        let to = fulcrum_types::Mode::Sync;
+        let proposal = GroupConfiguration {
+            mode_change: Some(ModeChange { number: 1, to }),
+            leaving_votes: false,
+            ..frozen.clone()
+        };
+        let first = stored_at(&proposal, 501);
+        let second = stored_at(&first, 900);
+        assert!(frozen.is_voting() && first.has_left_votes() && !second.is_voting());
+        assert!(frozen.version < first.version && first.version < second.version);
+        assert!(second.version < ConfigVersion::first_of(Epoch(2)));
+        assert_eq!(second.store_version(), ConfigVersion(900));
     }
 
     #[test]

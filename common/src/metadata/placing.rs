@@ -123,10 +123,15 @@ impl ClusterStore {
             return Ok(false);
         }
         let key = self.configuration_key(change.group);
-        let configuration = GroupConfiguration {
+        let mut configuration = GroupConfiguration {
             replicas: change.replicas.clone(),
             ..current
         };
+        // A leaderless group has no primary that could remove the member.
+        if map.is_leaderless(change.group) {
+            let in_sync = &mut configuration.in_sync;
+            in_sync.retain(|member| change.replicas.contains(&member.node));
+        }
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::put(key.clone(), encode_configuration(&key, &configuration)?));
         let others = [(key, Revision(change.expected.0)), (self.leader_key(), leader.revision)];
@@ -258,10 +263,11 @@ fn fill(
             });
         }
         let entry = GroupEntry {
-            wanted: keyspace.target().replication_factor as usize,
+            wanted: keyspace.for_group(*id).target().replication_factor as usize,
             placed: group.replicas.clone(),
             configuration,
             moving: keyspace.scaling.current.is_some(),
+            write_quorum: Some(keyspace.options_of(*id).write_quorum as usize).filter(|_| keyspace.is_leaderless(*id)),
         };
         cluster_state.groups.insert(*id, entry);
     }

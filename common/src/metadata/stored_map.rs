@@ -13,10 +13,10 @@ use super::cluster_store::StoreError;
 use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe};
 use super::stored_scaling::ScalingV1;
 use super::{KeyValue, Op};
-use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Scaling, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, OtherGroups, Resolution, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use bytes::Bytes;
-use fulcrum_types::{GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
+use fulcrum_types::{Conflicts, GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -65,6 +65,41 @@ struct PartV1 {
     mode_change: Option<ModeChangeV1>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scaling: Option<ScalingV1>,
+    /// Set during a conversion. `true` if the last writer wins among siblings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    conversion_drops_siblings: Option<bool>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    other_groups: Vec<OtherGroupsV1>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OtherGroupsV1 {
+    groups: Vec<u64>,
+    options: OptionsV1,
+    initial_mode: Option<String>,
+    mode_change: Option<ModeChangeV1>,
+}
+
+impl OtherGroupsV1 {
+    fn of(other: &OtherGroups) -> Self {
+        Self {
+            groups: other.groups.iter().map(|group| group.0).collect(),
+            options: options_v1(&other.options),
+            initial_mode: other.initial_mode.map(|mode| mode.to_string()),
+            mode_change: other.mode_change.map(ModeChangeV1::of),
+        }
+    }
+
+    fn decode(self, key: &str) -> Result<OtherGroups, StoreError> {
+        let initial_mode = self.initial_mode.map(|mode| mode.parse()).transpose();
+        Ok(OtherGroups {
+            groups: self.groups.into_iter().map(GroupId).collect(),
+            options: options_from(key, self.options)?,
+            initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
+            mode_change: self.mode_change.map(|change| change.decode(key)).transpose()?,
+        })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -88,6 +123,17 @@ struct OptionsV1 {
     heartbeat_ms: u64,
     lease_ms: u64,
     grace_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    leaderless: Option<LeaderlessV1>,
+}
+
+/// Only `leaderless` keyspaces store these options, so that older releases can still read all other keyspaces.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LeaderlessV1 {
+    conflicts: String,
+    write_quorum: u32,
+    read_quorum: u32,
 }
 
 /// Format 1: the whole map in one value. This release reads it but never writes it.
@@ -355,6 +401,11 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         initial_mode: keyspace.alteration.initial_mode.map(|mode| mode.to_string()),
         mode_change: keyspace.alteration.mode_change.map(ModeChangeV1::of),
         scaling: was_scaled.then(|| ScalingV1::of(&keyspace.scaling)),
+        conversion_drops_siblings: keyspace
+            .alteration
+            .conversion
+            .map(|how| how == Resolution::LastWriterWins),
+        other_groups: keyspace.alteration.other_groups.iter().map(OtherGroupsV1::of).collect(),
     };
     encode(key, &part)
 }
@@ -376,6 +427,7 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
         )
     })?;
     let initial_mode = stored.initial_mode.map(|mode| mode.parse()).transpose();
+    let other_groups = stored.other_groups.into_iter().map(|other| other.decode(key));
     let keyspace = Keyspace {
         id,
         name: stored.name,
@@ -386,6 +438,11 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
             becoming: stored.becoming.map(|options| options_from(key, options)).transpose()?,
             initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
             mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
+            conversion: stored.conversion_drops_siblings.map(|drops| match drops {
+                true => Resolution::LastWriterWins,
+                false => Resolution::Wait,
+            }),
+            other_groups: other_groups.collect::<Result<_, _>>()?,
         },
         scaling: stored.scaling.map(ScalingV1::decode).unwrap_or_default(),
     };
@@ -458,12 +515,28 @@ fn options_v1(options: &KeyspaceOptions) -> OptionsV1 {
         heartbeat_ms: millis(options.timing.heartbeat),
         lease_ms: millis(options.timing.lease),
         grace_ms: millis(options.timing.grace),
+        leaderless: (!options.mode.is_ordered()).then(|| LeaderlessV1 {
+            conflicts: options.conflicts.to_string(),
+            write_quorum: options.write_quorum,
+            read_quorum: options.read_quorum,
+        }),
     }
 }
 
 fn options_from(key: &str, stored: OptionsV1) -> Result<KeyspaceOptions, StoreError> {
     let unknown = |error: String| corrupt(key, error);
+    let (conflicts, write_quorum, read_quorum) = match stored.leaderless {
+        Some(own) => (
+            own.conflicts.parse().map_err(unknown)?,
+            own.write_quorum,
+            own.read_quorum,
+        ),
+        None => (Conflicts::default(), 0, 0),
+    };
     let options = KeyspaceOptions {
+        conflicts,
+        write_quorum,
+        read_quorum,
         mode: stored.mode.parse().map_err(unknown)?,
         replication_factor: stored.replication_factor,
         groups: stored.groups,

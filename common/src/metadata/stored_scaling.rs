@@ -30,6 +30,8 @@ struct MoveV1 {
     driver: u64,
     decided: Option<SealV1>,
     cancelled: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sealed: Vec<u16>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -108,6 +110,7 @@ impl MoveV1 {
                 version: seal.version.0,
             }),
             cancelled: record.cancelled,
+            sealed: numbers(&record.sealed),
         }
     }
 
@@ -130,6 +133,7 @@ impl MoveV1 {
                 version: Version(seal.version),
             }),
             cancelled: self.cancelled,
+            sealed: set(self.sealed),
         }
     }
 }

@@ -13,8 +13,8 @@ use super::write::{get_idempotency, get_op, millis, op_size, put_idempotency, pu
 use super::{Decoder, Malformed, get_list, get_option, put_list, put_option, put_varint};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
-    Condition, CutId, CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest,
-    Priority, Resolution, Transact, TransactionId, WriteOp, WriteRequest,
+    CutId, CutStep, Decide, IdempotencyKey, KeyWrite, MoveOperation, Part, Participant, PrepareRequest, Priority,
+    Resolution, Transact, TransactionId, WriteOp, WriteRequest,
 };
 use std::time::Duration;
 
@@ -38,6 +38,8 @@ mod request_flag {
     pub(super) const IDEMPOTENT: u8 = 1;
     /// Another request follows.
     pub(super) const MORE: u8 = 2;
+    /// The request has its own quorum.
+    pub(super) const QUORUM: u8 = 4;
 }
 
 /// Tags of [`CutStep`].
@@ -211,11 +213,7 @@ impl Command {
 /// Converts the writes of one participant's part of a transaction to unconditional write operations.
 #[must_use]
 pub fn writes_of(part: &Part) -> Vec<WriteOp> {
-    let op = |write: &KeyWrite| WriteOp {
-        key: write.key.clone(),
-        condition: Condition::None,
-        mutation: write.mutation.clone(),
-    };
+    let op = |write: &KeyWrite| WriteOp::new(write.key.clone(), write.mutation.clone());
     part.writes.iter().map(op).collect()
 }
 
@@ -304,12 +302,20 @@ pub fn encode_writes(requests: &[WriteRequest]) -> Bytes {
     buffer.put_u8(kind::WRITE);
     for (number, request) in (1..).zip(requests) {
         let more = if number < requests.len() { request_flag::MORE } else { 0 };
+        let flags = if request.quorum == 0 {
+            more
+        } else {
+            more | request_flag::QUORUM
+        };
         match &request.idempotency {
-            None => buffer.put_u8(more),
+            None => buffer.put_u8(flags),
             Some(key) => {
-                buffer.put_u8(more | request_flag::IDEMPOTENT);
+                buffer.put_u8(flags | request_flag::IDEMPOTENT);
                 put_idempotency(&mut buffer, key);
             }
+        }
+        if request.quorum != 0 {
+            put_varint(&mut buffer, request.quorum.into());
         }
         put_list(&mut buffer, &request.ops, put_op);
     }
@@ -320,14 +326,21 @@ fn get_write_requests(decoder: &mut Decoder) -> Result<Vec<WriteRequest>, Malfor
     let mut requests = Vec::new();
     loop {
         let flags = decoder.u8()?;
-        if flags & !(request_flag::IDEMPOTENT | request_flag::MORE) != 0 {
+        if flags & !(request_flag::IDEMPOTENT | request_flag::MORE | request_flag::QUORUM) != 0 {
             return Err(Malformed::Tag(flags));
         }
         let idempotency = match flags & request_flag::IDEMPOTENT {
             0 => None,
             _ => Some(get_idempotency(decoder)?),
         };
-        requests.push(WriteRequest::new(idempotency, get_list(decoder, get_op)?));
+        let quorum = match flags & request_flag::QUORUM {
+            0 => 0,
+            _ => u32::try_from(decoder.varint()?).map_err(|_| Malformed::Number)?,
+        };
+        requests.push(WriteRequest {
+            quorum,
+            ..WriteRequest::new(idempotency, get_list(decoder, get_op)?)
+        });
         if flags & request_flag::MORE == 0 {
             return Ok(requests);
         }

@@ -14,6 +14,7 @@ const COMMAND: u8 = 1;
 /// Flags of a configuration.
 const HAS_PRIMARY: u8 = 1;
 const HAS_MODE_CHANGE: u8 = 2;
+const LEAVING_VOTES: u8 = 4;
 
 /// Writes a position.
 pub fn put_position(buffer: &mut BytesMut, position: LogPosition) {
@@ -99,7 +100,8 @@ pub fn put_configuration(buffer: &mut BytesMut, configuration: &GroupConfigurati
     put_varint(buffer, configuration.version.0);
     put_varint(buffer, configuration.epoch.0);
     let (primary, mode_change) = (configuration.primary, configuration.mode_change);
-    buffer.put_u8(primary.map_or(0, |_| HAS_PRIMARY) | mode_change.map_or(0, |_| HAS_MODE_CHANGE));
+    let leaving_votes = if configuration.leaving_votes { LEAVING_VOTES } else { 0 };
+    buffer.put_u8(primary.map_or(0, |_| HAS_PRIMARY) | mode_change.map_or(0, |_| HAS_MODE_CHANGE) | leaving_votes);
     if let Some(change) = mode_change {
         put_mode_change(buffer, change);
         put_varint(buffer, configuration.left_async_in.0);
@@ -126,7 +128,7 @@ pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Ma
     let version = ConfigVersion(decoder.varint()?);
     let epoch = Epoch(decoder.varint()?);
     let flags = decoder.u8()?;
-    if flags > HAS_PRIMARY | HAS_MODE_CHANGE {
+    if flags > HAS_PRIMARY | HAS_MODE_CHANGE | LEAVING_VOTES {
         return Err(Malformed::Tag(flags));
     }
     let (mode_change, left_async_in) = match flags & HAS_MODE_CHANGE {
@@ -138,6 +140,7 @@ pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Ma
         epoch,
         mode_change,
         left_async_in,
+        leaving_votes: flags & LEAVING_VOTES != 0,
         primary: match flags & HAS_PRIMARY {
             0 => None,
             _ => Some(NodeId(decoder.varint()?)),
@@ -158,6 +161,7 @@ fn put_mode_change(buffer: &mut BytesMut, change: ModeChange) {
         Mode::Async => 2,
         Mode::Raft => 3,
         Mode::Paxos => 4,
+        Mode::Leaderless => 5,
     });
 }
 
@@ -168,6 +172,7 @@ fn get_mode_change(decoder: &mut Decoder) -> Result<ModeChange, Malformed> {
         2 => Mode::Async,
         3 => Mode::Raft,
         4 => Mode::Paxos,
+        5 => Mode::Leaderless,
         other => return Err(Malformed::Tag(other)),
     };
     Ok(ModeChange { number, to })

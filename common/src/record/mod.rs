@@ -48,6 +48,11 @@ pub fn put_varint(buffer: &mut impl BufMut, mut value: u64) {
     buffer.put_u8(value as u8);
 }
 
+/// Writes a signed number. The sign is the lowest bit, so that small negative numbers are short, too.
+pub fn put_signed(buffer: &mut impl BufMut, value: i64) {
+    put_varint(buffer, ((value << 1) ^ (value >> 63)).cast_unsigned());
+}
+
 /// Writes a length, then the bytes.
 pub fn put_bytes(buffer: &mut impl BufMut, bytes: &[u8]) {
     put_varint(buffer, bytes.len() as u64);
@@ -170,6 +175,12 @@ impl Decoder {
             }
         }
         Err(Malformed::Number)
+    }
+
+    /// Reads a number written by [`put_signed`].
+    pub fn signed(&mut self) -> Result<i64, Malformed> {
+        let bits = self.varint()?;
+        Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
 
     /// Reads bytes written by [`put_bytes`].

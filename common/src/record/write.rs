@@ -1,8 +1,8 @@
-//! Encoding of writes: idempotency keys, conditions and mutations.
+//! Encoding of writes: idempotency keys, causal contexts, conditions and mutations.
 
-use super::{Decoder, Malformed, put_bytes, put_varint};
+use super::{Decoder, Malformed, put_bytes, put_signed, put_varint};
 use crate::key::bytes_of;
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{ClientId, Condition, IdempotencyKey, Mutation, Sequence, Version, WriteOp};
 use std::time::Duration;
 
@@ -16,12 +16,16 @@ mod condition {
     pub(super) const UNCHANGED_SINCE: u8 = 5;
 }
 
+/// Tag of a causal context. A write with a context has it before its condition. No condition may use this tag.
+const CONTEXT: u8 = 0x80;
+
 /// Tags of [`Mutation`].
 mod mutation {
     pub(super) const PUT: u8 = 0;
     pub(super) const PUT_WITH_TTL: u8 = 1;
     pub(super) const DELETE: u8 = 2;
     pub(super) const PUT_UNTIL: u8 = 3;
+    pub(super) const INCREMENT: u8 = 4;
 }
 
 pub(super) fn put_idempotency(buffer: &mut BytesMut, key: &IdempotencyKey) {
@@ -38,6 +42,10 @@ pub(super) fn op_size(op: &WriteOp) -> usize {
 
 pub(super) fn put_op(buffer: &mut BytesMut, op: &WriteOp) {
     put_bytes(buffer, &op.key);
+    if !op.context.is_empty() {
+        buffer.put_u8(CONTEXT);
+        put_bytes(buffer, &op.context);
+    }
     put_condition(buffer, &op.condition);
     put_mutation(buffer, &op.mutation);
 }
@@ -79,6 +87,10 @@ pub(super) fn put_mutation(buffer: &mut BytesMut, mutation: &Mutation) {
             put_bytes(buffer, value);
         }
         Mutation::Delete => buffer.put_u8(mutation::DELETE),
+        Mutation::Increment { by } => {
+            buffer.put_u8(mutation::INCREMENT);
+            put_signed(buffer, *by);
+        }
     }
 }
 
@@ -97,15 +109,25 @@ pub(super) fn get_idempotency(decoder: &mut Decoder) -> Result<IdempotencyKey, M
 }
 
 pub(super) fn get_op(decoder: &mut Decoder) -> Result<WriteOp, Malformed> {
+    let key = decoder.bytes()?;
+    let (context, tag) = match decoder.u8()? {
+        CONTEXT => (decoder.bytes()?, decoder.u8()?),
+        tag => (Bytes::new(), tag),
+    };
     Ok(WriteOp {
-        key: decoder.bytes()?,
-        condition: get_condition(decoder)?,
+        key,
+        context,
+        condition: get_tagged_condition(tag, decoder)?,
         mutation: get_mutation(decoder)?,
     })
 }
 
 pub(super) fn get_condition(decoder: &mut Decoder) -> Result<Condition, Malformed> {
-    Ok(match decoder.u8()? {
+    get_tagged_condition(decoder.u8()?, decoder)
+}
+
+fn get_tagged_condition(tag: u8, decoder: &mut Decoder) -> Result<Condition, Malformed> {
+    Ok(match tag {
         condition::NONE => Condition::None,
         condition::ABSENT => Condition::Absent,
         condition::EXISTS => Condition::Exists,
@@ -131,6 +153,7 @@ pub(super) fn get_mutation(decoder: &mut Decoder) -> Result<Mutation, Malformed>
             value: decoder.bytes()?,
         },
         mutation::DELETE => Mutation::Delete,
+        mutation::INCREMENT => Mutation::Increment { by: decoder.signed()? },
         other => return Err(Malformed::Tag(other)),
     })
 }

@@ -15,6 +15,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// failover, but not an outage. It counts from the first `NotEnoughReplicas` error, because earlier attempts may have
 /// spent time waiting for a primary.
 const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request is retried while the replicas of a `leaderless` group report `NoQuorum`. It lets replicas that
+/// have just started find each other.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shortest pause while a slot is moving.
 const MOVE_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Longest pause while a slot is moving. A seal normally lasts less than 50 ms, so longer pauses would add to it.
@@ -39,7 +42,8 @@ pub fn requires_split(error: &RequestError) -> bool {
     )
 }
 
-/// Determines which replicas can serve a request and whether it can be repeated.
+/// Determines which replicas of an ordered group can serve a request, and whether it can be repeated. Every replica of
+/// a `leaderless` group serves every kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     /// A read that any replica may serve at this level.
@@ -161,7 +165,9 @@ pub struct Attempts {
     hint: Option<NodeId>,
     /// Nodes that failed to serve the request since the last pause.
     unable: Vec<NodeId>,
-    /// Time from the start of the request until the group first reported too few in-sync replicas.
+    /// See [`Self::avoid`].
+    suspects: Vec<NodeId>,
+    /// Time from the start of the request until the group first reported too few in-sync or reachable replicas.
     short_since: Option<Duration>,
     /// Time from the start of the request until it first met a moving slot.
     moving_since: Option<Duration>,
@@ -171,8 +177,8 @@ pub struct Attempts {
     /// The last `Compacted` or `BackupCutExpired` error. It becomes the final error if no other replica still has the
     /// requested data.
     gone: Option<Box<RequestError>>,
-    /// The `NoMajority` error, if a replica has returned one since the last pause between attempts. The request fails
-    /// with this error if no replica gives a different response.
+    /// The `NoMajority` or lasting `NoQuorum` error, if a replica has returned one since the last pause. The request
+    /// fails with this error if no replica gives a different response.
     no_majority: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
     others_respond: bool,
@@ -192,6 +198,7 @@ impl Attempts {
             in_doubt: false,
             hint: None,
             unable: Vec::new(),
+            suspects: Vec::new(),
             short_since: None,
             moving_since: None,
             is_prepare: false,
@@ -228,6 +235,12 @@ impl Attempts {
         Self { in_doubt, ..self }
     }
 
+    /// Sets the nodes that seem to be down or unreachable. A request to a `leaderless` group skips them, unless all
+    /// replicas are among them.
+    pub fn avoid(&mut self, suspects: Vec<NodeId>) {
+        self.suspects = suspects;
+    }
+
     /// Returns whether an attempt may have been applied.
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
@@ -254,7 +267,10 @@ impl Attempts {
         self.hint = None;
         match failure {
             AttemptError::NotSent(reason) => {
-                self.last = Some(Box::new(RequestError::Unreachable { reason }));
+                // `NoQuorum` says more than the failure of one of the replicas that it counts as unreachable.
+                if !matches!(self.last.as_deref(), Some(RequestError::NoQuorum { .. })) {
+                    self.last = Some(Box::new(RequestError::Unreachable { reason }));
+                }
                 self.another(view, node)
             }
             AttemptError::Lost(reason) => self.lost(view, node, reason),
@@ -289,6 +305,9 @@ impl Attempts {
             self.last = Some(Box::new(error));
             return self.another(view, node);
         }
+        if self.other_peer_may_serve(view, &error) {
+            return self.another_peer(view, node, error, spent);
+        }
         self.others_respond = true;
         if let RequestError::Locked { .. } = error {
             // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
@@ -322,6 +341,28 @@ impl Attempts {
             return self.another(view, node);
         }
         self.pause()
+    }
+
+    /// Returns whether the group is leaderless and the error concerns only the replica that returned it.
+    fn other_peer_may_serve(&self, view: &RoutingView, error: &RequestError) -> bool {
+        matches!(error.action(), ErrorAction::Redirect | ErrorAction::Retry)
+            && *error != RequestError::Overloaded
+            && view.map.is_leaderless(self.group)
+            && !self.waits_for_move(view, error)
+    }
+
+    /// Continues at another replica of a `leaderless` group, without a pause.
+    fn another_peer(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
+        match &error {
+            RequestError::NoQuorum { .. } => {
+                let waited = spent.saturating_sub(*self.short_since.get_or_insert(spent));
+                self.no_majority = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
+            }
+            RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => self.hint = *hint,
+            _ => {}
+        }
+        self.last = Some(Box::new(error));
+        self.another(view, node)
     }
 
     /// Returns whether the error will end with the current step of a slot move. During a move, `WrongGroup` means that
@@ -378,7 +419,8 @@ impl Attempts {
     /// [`RequestError::Unknown`], because most errors state that nothing was applied.
     #[must_use]
     pub fn finally(&self, error: RequestError) -> RequestError {
-        if !self.in_doubt {
+        // `NotIncremented` is the stored outcome of the write, so it also holds for the earlier attempts.
+        if !self.in_doubt || matches!(error, RequestError::NotIncremented { .. }) {
             return error;
         }
         RequestError::Unknown {
@@ -416,8 +458,15 @@ impl Attempts {
         if let Some(hint) = self.hint.filter(able) {
             return Some(hint);
         }
-        let primary = view.primary(self.group).map(|primary| primary.node);
         let replicas = view.map.replicas(self.group);
+        if view.map.is_leaderless(self.group) {
+            // All senders prefer the same replica. It then has the writes of each session.
+            let is_trusted = |node: &NodeId| !self.suspects.contains(node);
+            let trusts_none = !replicas.iter().any(is_trusted);
+            let mut candidates = replicas.iter().copied().filter(able);
+            return candidates.find(|node| trusts_none || is_trusted(node));
+        }
+        let primary = view.primary(self.group).map(|primary| primary.node);
         if self.kind.needs_primary() {
             return primary.filter(able).or_else(|| self.rotate(replicas).find(able));
         }

@@ -6,6 +6,10 @@
 //! [`AttemptError::Lost`], because they may have been applied. Requests that were not sent yet go out on the next
 //! stream. Queues are bounded: a full queue returns [`RequestError::Overloaded`].
 
+mod liveness;
+
+pub use liveness::OnSilence;
+
 use super::AttemptError;
 use crate::auth::Internal;
 use crate::in_flight_table::InFlightTable;
@@ -15,6 +19,7 @@ use crate::wire::internal::shard_client::ShardClient;
 use crate::wire::{Malformed, internal, shard};
 use foldhash::fast::RandomState;
 use fulcrum_types::{GroupRequest, NodeId, Operation, RequestError, TraceContext};
+use liveness::Liveness;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,6 +60,8 @@ pub struct Attempt<'a> {
     pub passthrough: bool,
     /// When to stop waiting for the response.
     pub give_up: Instant,
+    /// What happens if the node stops responding before `give_up`.
+    pub on_silence: OnSilence,
     /// The caller's span, if the trace is recorded.
     pub trace: Option<TraceContext>,
 }
@@ -74,6 +81,7 @@ struct Call {
     request: GroupRequest,
     passthrough: bool,
     give_up: Instant,
+    on_silence: OnSilence,
     trace: Option<TraceContext>,
     answer: oneshot::Sender<Outcome>,
 }
@@ -84,6 +92,7 @@ impl ResponseHandler for Call {
             request: self.request.as_ref(),
             passthrough: self.passthrough,
             give_up: self.give_up,
+            on_silence: self.on_silence,
             trace: self.trace,
         }
     }
@@ -135,6 +144,7 @@ impl Backends {
             request: attempt.request.owned(),
             passthrough: attempt.passthrough,
             give_up: attempt.give_up,
+            on_silence: attempt.on_silence,
             trace: attempt.trace,
             answer,
         };
@@ -159,6 +169,18 @@ impl Backends {
             Ok(outbox) => outbox.submit(handler),
             Err(failure) => handler.answered(Err(failure), Instant::now()),
         }
+    }
+
+    /// Returns those of `replicas` that seem to be down or unreachable, and has them probed again.
+    #[must_use]
+    pub fn suspects(&self, replicas: &[NodeId]) -> Vec<NodeId> {
+        let nodes = self.nodes();
+        let is_suspected = |node: &NodeId| {
+            nodes
+                .get(node)
+                .is_some_and(|known| known.outbox.liveness.is_suspected())
+        };
+        replicas.iter().copied().filter(is_suspected).collect()
     }
 
     /// Returns a client for the node's unary calls.
@@ -207,7 +229,9 @@ impl Backend {
             .http2_max_local_error_reset_streams(None);
         let channel = dialer.lazy(&endpoint);
         let outbox = Arc::new(Outbox::new(node));
-        tokio::spawn(run(node_client(channel.clone(), secret.clone()), outbox.clone()));
+        let client = node_client(channel.clone(), secret.clone());
+        tokio::spawn(liveness::monitor(client.clone(), outbox.clone()));
+        tokio::spawn(run(client, outbox.clone()));
         Ok(Self {
             address: address.to_owned(),
             outbox,
@@ -228,6 +252,14 @@ struct Outbox {
     state: Mutex<SendQueue>,
     /// Wakes the stream's task when a request waits to be sent or the outbox is closed.
     filled: Notify,
+    liveness: Liveness,
+}
+
+/// A request that waits for its response.
+struct Unanswered {
+    give_up: Instant,
+    on_silence: OnSilence,
+    handler: Box<dyn ResponseHandler>,
 }
 
 #[derive(Default)]
@@ -237,7 +269,7 @@ struct SendQueue {
     last_id: u64,
     /// Id of the last request that was sent or rejected. Requests with higher ids are in `requests`, in order.
     sent: u64,
-    unanswered: InFlightTable<(Instant, Box<dyn ResponseHandler>)>,
+    unanswered: InFlightTable<Unanswered>,
     /// While set, every new request fails with this error.
     refusing: Option<AttemptError>,
     closed: bool,
@@ -249,6 +281,7 @@ impl Outbox {
             node,
             state: Mutex::default(),
             filled: Notify::new(),
+            liveness: Liveness::default(),
         }
     }
 
@@ -272,14 +305,24 @@ impl Outbox {
         state.waiting += 1;
         let id = state.last_id;
         let attempt = handler.attempt();
-        let give_up = attempt.give_up;
+        let (give_up, on_silence) = (attempt.give_up, attempt.on_silence);
         let (passthrough, trace) = (attempt.passthrough, attempt.trace);
         shard::push_traced_request(&mut state.requests, id, &attempt.request, passthrough, trace);
-        state.unanswered.insert(id, (give_up, handler));
+        state.unanswered.insert(
+            id,
+            Unanswered {
+                give_up,
+                on_silence,
+                handler,
+            },
+        );
         let first = state.waiting == 1;
         drop(state);
         if first {
             self.filled.notify_one();
+        }
+        if on_silence != OnSilence::Wait {
+            self.liveness.check_soon();
         }
     }
 
@@ -290,6 +333,7 @@ impl Outbox {
     /// Marks the outbox as closed. No further requests will be submitted.
     fn close(&self) {
         self.state().closed = true;
+        self.liveness.check_soon();
         self.filled.notify_one();
     }
 
@@ -328,9 +372,10 @@ impl Outbox {
 
     fn complete(&self, batch: ResponseBatch) -> Result<(), Malformed> {
         let now = Instant::now();
+        self.liveness.responded();
         for response in batch.items() {
             let response = response?;
-            let Some((_, handler)) = self.state().unanswered.remove(response.id) else {
+            let Some(Unanswered { handler, .. }) = self.state().unanswered.remove(response.id) else {
                 continue;
             };
             let outcome = match shard::response_from_wire(response) {
@@ -354,7 +399,7 @@ impl Outbox {
     fn give_up(&self) {
         let now = Instant::now();
         let late = AttemptError::Lost(format!("{} did not answer in time", self.node));
-        self.end(|_, give_up| give_up <= now, &late);
+        self.end(|_, request| request.give_up <= now, &late);
     }
 
     /// Fails the requests that were sent on a broken stream.
@@ -376,11 +421,11 @@ impl Outbox {
     }
 
     /// Fails the selected requests. The handlers run without the lock, because they may submit new requests.
-    fn end(&self, chosen: impl Fn(u64, Instant) -> bool, failure: &AttemptError) {
+    fn end(&self, chosen: impl Fn(u64, &Unanswered) -> bool, failure: &AttemptError) {
         let ended: Vec<Box<dyn ResponseHandler>> = {
             let mut state = self.state();
-            let ended = state.unanswered.extract(|id, (give_up, _)| chosen(id, *give_up));
-            ended.into_iter().map(|(_, (_, handler))| handler).collect()
+            let ended = state.unanswered.extract(|id, request| chosen(id, request));
+            ended.into_iter().map(|(_, request)| request.handler).collect()
         };
         let now = Instant::now();
         for handler in ended {
@@ -396,7 +441,9 @@ async fn run(client: NodeClient, outbox: Arc<Outbox>) {
         if outbox.is_closed() {
             return outbox.refuse_all(&outbox.closing());
         }
-        match exchange(client.clone(), &outbox).await {
+        let failure = exchange(client.clone(), &outbox).await;
+        outbox.liveness.suspect();
+        match failure {
             failure @ AttemptError::NotSent(_) => {
                 outbox.refuse_all(&failure);
                 tokio::time::sleep(RECONNECT_PAUSE).await;
@@ -467,6 +514,7 @@ mod tests {
                 request: self.request.as_ref(),
                 passthrough: false,
                 give_up: Instant::now(),
+                on_silence: OnSilence::Wait,
                 trace: None,
             }
         }

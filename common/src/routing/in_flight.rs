@@ -41,11 +41,13 @@ pub struct InFlightRequest<O> {
     /// Map version and node of the first attempt.
     map_version: MapVersion,
     node: NodeId,
+    is_leaderless: bool,
 }
 
 impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
     fn attempt(&self) -> Attempt<'_> {
-        self.owner.request().attempt(self.map_version, self.started)
+        let request = self.owner.request();
+        request.attempt(self.map_version, self.is_leaderless, self.started)
     }
 
     fn answered(mut self: Box<Self>, outcome: Outcome, now: Instant) {
@@ -67,6 +69,11 @@ impl<O: RequestOwner> ResponseHandler for InFlightRequest<O> {
 impl<O: RequestOwner> InFlightRequest<O> {
     /// Sends a request. Its owner gets the result, at the latest shortly after the deadline.
     pub fn submit(backends: &Backends, view: &RoutingView, now: Instant, mut attempts: Attempts, owner: O) {
+        let group = owner.request().to.group;
+        let is_leaderless = view.map.is_leaderless(group);
+        if is_leaderless {
+            attempts.avoid(backends.suspects(view.map.replicas(group)));
+        }
         let next = attempts.next(view);
         let mut submitted = Box::new(Self {
             owner,
@@ -74,6 +81,7 @@ impl<O: RequestOwner> InFlightRequest<O> {
             started: now,
             map_version: view.map.version(),
             node: NodeId::default(),
+            is_leaderless,
         });
         let node = match next {
             Next::Send(node) if now < submitted.owner.request().until => node,

@@ -1,12 +1,15 @@
 //! Sends one request to a group until it is answered, fails with a final error, or its deadline passes.
 
-use super::backends::{Attempt, Backends, Outcome};
-use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, has_moved};
+use super::backends::{Attempt, Backends, OnSilence, Outcome};
+use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
+use crate::keyspace::Keyspace;
 use crate::wire::shard::Reply;
+use crate::wire::v1;
 use fulcrum_types::{
     Answered, GroupId, GroupRequest, Level, LogPosition, MapVersion, NodeId, Operation, Participant, Query,
-    ReadRequest, RequestError, SessionToken, SlotSet, TraceContext,
+    ReadRequest, RequestError, SessionToken, SlotSet, TraceContext, VersionVector,
 };
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,29 +25,58 @@ pub struct ReadConsistency {
     pub acceptable: Vec<Level>,
     /// The positions that the client's session has seen.
     pub session: Option<SessionToken>,
+    /// See [`ReadRequest::quorum`].
+    pub quorum: u32,
 }
 
 impl ReadConsistency {
-    /// Returns the read operation for one group.
-    #[must_use]
-    pub fn request(&self, group: GroupId, query: Query) -> Operation {
-        Operation::Read(ReadRequest {
+    /// Decodes the options of a read in `keyspace`.
+    ///
+    /// # Errors
+    /// A level is malformed.
+    pub fn decode(keyspace: &Keyspace, options: Option<v1::ReadOptions>) -> Result<Self, RequestError> {
+        let options = options.unwrap_or_default();
+        let level = options.consistency.map(TryInto::try_into).transpose()?;
+        let acceptable = options.acceptable.into_iter().map(TryInto::try_into);
+        Ok(Self {
+            level: level.unwrap_or(keyspace.options.default_level),
+            acceptable: acceptable.collect::<Result<_, _>>()?,
+            session: options.session.map(Into::into),
+            quorum: options.read_quorum,
+        })
+    }
+
+    fn read(&self, group: GroupId, query: Query) -> ReadRequest {
+        ReadRequest {
             level: self.level,
             acceptable: self.acceptable.clone(),
             seen: self.seen(group),
             slots: None,
+            quorum: self.quorum,
+            seen_clock: self.seen_clock(group),
             query,
-        })
+        }
+    }
+
+    /// Returns the writes of a `leaderless` group that the session has seen.
+    #[must_use]
+    pub fn seen_clock(&self, group: GroupId) -> VersionVector {
+        let clock = self.session.as_ref().and_then(|token| token.clocks.get(&group));
+        clock.cloned().unwrap_or_default()
+    }
+
+    /// Returns the read operation for one group.
+    #[must_use]
+    pub fn request(&self, group: GroupId, query: Query) -> Operation {
+        Operation::Read(self.read(group, query))
     }
 
     /// Returns the read operation for one group that must serve `slots`. See [`ReadRequest::slots`].
     #[must_use]
     pub fn request_of_slots(&self, group: GroupId, slots: SlotSet, query: Query) -> Operation {
         Operation::Read(ReadRequest {
-            acceptable: self.acceptable.clone(),
-            seen: self.seen(group),
             slots: Some(Box::new(slots)),
-            ..ReadRequest::new(self.level, query)
+            ..self.read(group, query)
         })
     }
 
@@ -84,7 +116,7 @@ pub struct RoutedRequestRef<'a> {
 impl<'a> RoutedRequestRef<'a> {
     /// Creates the next attempt, which starts at `now` and uses the cluster map of the given version.
     #[must_use]
-    pub fn attempt(&self, map_version: MapVersion, now: Instant) -> Attempt<'a> {
+    pub(super) fn attempt(&self, map_version: MapVersion, is_leaderless: bool, now: Instant) -> Attempt<'a> {
         let left = self.until.saturating_duration_since(now);
         let repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
         // A step of a move can be large, and repeating it would only add load.
@@ -101,6 +133,11 @@ impl<'a> RoutedRequestRef<'a> {
             request,
             passthrough: self.passthrough,
             give_up: now + deadline,
+            on_silence: match (is_leaderless, is_limited) {
+                (false, _) => OnSilence::Wait,
+                (true, false) => OnSilence::Suspect,
+                (true, true) => OnSilence::Leave,
+            },
             trace: self.trace,
         }
     }
@@ -133,16 +170,29 @@ impl<'a> RoutedRequestRef<'a> {
                         table.learn_primary(&reply);
                         return Ok(reply);
                     }
-                    Err(failure) => attempts.after(&table.view(), node, failure, started.elapsed()),
+                    Err(failure) => {
+                        let view = self.refresh(table, backends, attempts);
+                        attempts.after(&view, node, failure, started.elapsed())
+                    }
                 },
                 Next::Pause(pause) if Instant::now() + pause >= self.until => return Err(attempts.out_of_time()),
                 Next::Pause(pause) => {
                     let _ = tokio::time::timeout(pause, changes.changed()).await;
-                    attempts.next(&table.view())
+                    let view = self.refresh(table, backends, attempts);
+                    attempts.next(&view)
                 }
                 Next::Fail(error) => return Err(error),
             };
         }
+    }
+
+    /// Returns the current view, and tells `attempts` which replicas are suspected now.
+    fn refresh(&self, table: &RoutingTable, backends: &Backends, attempts: &mut Attempts) -> Arc<RoutingView> {
+        let view = table.view();
+        if view.map.is_leaderless(self.to.group) {
+            attempts.avoid(backends.suspects(view.map.replicas(self.to.group)));
+        }
+        view
     }
 
     fn check_owner(&self, table: &RoutingTable) -> Result<(), RequestError> {
@@ -157,7 +207,8 @@ impl<'a> RoutedRequestRef<'a> {
     async fn send(&self, table: &RoutingTable, backends: &Backends, node: NodeId) -> Outcome {
         let view = table.view();
         let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
-        let attempt = self.attempt(view.map.version(), Instant::now());
+        let is_leaderless = view.map.is_leaderless(self.to.group);
+        let attempt = self.attempt(view.map.version(), is_leaderless, Instant::now());
         backends.call(node, address, attempt).await
     }
 }

@@ -1,5 +1,6 @@
 //! The routing view: what this process knows about the cluster.
 
+use crate::keyspace::Keyspace;
 use crate::map::ClusterMap;
 use crate::wire::claims::{Claims, receipt_of};
 use crate::wire::shard::Reply;
@@ -50,6 +51,17 @@ impl RoutingView {
     #[must_use]
     pub fn primary(&self, group: GroupId) -> Option<Primary> {
         self.primaries.get(&group).copied()
+    }
+
+    /// Returns the node that runs the driver of a keyspace's move. A primary is preferred, because it fails over.
+    #[must_use]
+    pub fn driver_of(&self, keyspace: &Keyspace) -> Option<NodeId> {
+        let record = keyspace.scaling.current.as_ref()?;
+        let mut groups = [record.from, record.to].into_iter();
+        match groups.find(|group| !keyspace.is_leaderless(*group)) {
+            Some(ordered) => self.primary(ordered).map(|primary| primary.node),
+            None => self.map.replicas(record.from).first().copied(),
+        }
     }
 }
 
@@ -211,6 +223,8 @@ mod tests {
         let response = v1::GetResponse {
             value: None,
             receipt: Some(receipt),
+            siblings: Vec::new(),
+            context: Default::default(),
         };
         Reply::Passthrough {
             message: response.encode_to_vec().into(),

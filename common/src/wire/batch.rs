@@ -231,24 +231,59 @@ impl BatchBuilder<internal::Response> {
         about: &About,
         errors: Vec<internal::OperationError>,
     ) {
+        const VALUE: u32 = 1;
+        let length = |value: &Option<M>| value.as_ref().map_or(0, |value| framed(VALUE, value.encoded_len()));
+        let encode = |value: &Option<M>, buffer: &mut BytesMut| {
+            if let Some(value) = value {
+                encoding::message::encode(VALUE, value, buffer);
+            }
+        };
+        self.push_many(id, values, (length, encode), receipt, about, errors);
+    }
+
+    /// Like [`Self::push_passthrough_many`], for the reads of a `leaderless` group. `responses` have no receipts.
+    pub fn push_passthrough_objects(
+        &mut self,
+        id: u64,
+        responses: &[v1::GetResponse],
+        receipt: v1::Receipt,
+        about: &About,
+    ) {
+        let encode = |response: &v1::GetResponse, buffer: &mut BytesMut| response.encode_raw(buffer);
+        self.push_many(
+            id,
+            responses,
+            (Message::encoded_len, encode),
+            receipt,
+            about,
+            Vec::new(),
+        );
+    }
+
+    /// `length` and `encode` cover all fields of one message except the receipt.
+    fn push_many<T>(
+        &mut self,
+        id: u64,
+        values: &[T],
+        (length, encode): (impl Fn(&T) -> usize, impl Fn(&T, &mut BytesMut)),
+        receipt: v1::Receipt,
+        about: &About,
+        errors: Vec<internal::OperationError>,
+    ) {
         const PASSTHROUGH_MANY: u32 = 11;
         const MESSAGES: u32 = 1;
-        const VALUE: u32 = 1;
         let about = internal::PassthroughMany {
             messages: Vec::new(),
             staleness_us: about.staleness.map(micros),
             weaker: about.weaker,
             errors,
         };
-        let receipt = v1::GetResponse {
-            value: None,
+        let receipt = v1::WriteResponse {
+            outcome: None,
             receipt: Some(receipt),
         };
         let receipt = receipt.encode_to_vec();
-        let length_of = |value: &Option<M>| {
-            let value = value.as_ref().map_or(0, |value| framed(VALUE, value.encoded_len()));
-            value + receipt.len()
-        };
+        let length_of = |value: &T| length(value) + receipt.len();
         let messages: usize = values.iter().map(|value| framed(MESSAGES, length_of(value))).sum();
         let many = messages + about.encoded_len();
         self.begin(encoding::uint64::encoded_len(1, &id) + framed(PASSTHROUGH_MANY, many));
@@ -256,10 +291,7 @@ impl BatchBuilder<internal::Response> {
         self.begin_field(PASSTHROUGH_MANY, many);
         for value in values {
             self.begin_field(MESSAGES, length_of(value));
-            if let Some(value) = value {
-                self.begin_field(VALUE, value.encoded_len());
-                value.encode_raw(&mut self.encoded);
-            }
+            encode(value, &mut self.encoded);
             self.encoded.put_slice(&receipt);
         }
         about.encode_raw(&mut self.encoded);
@@ -335,8 +367,9 @@ impl PipelineResponse {
 pub fn payload_bytes(op: &Op) -> usize {
     match op {
         Op::Get(get) => get.key.len(),
-        Op::Put(put) => put.key.len() + put.value.len(),
-        Op::Delete(delete) => delete.key.len(),
+        Op::Put(put) => put.key.len() + put.value.len() + put.context.len(),
+        Op::Delete(delete) => delete.key.len() + delete.context.len(),
+        Op::Increment(increment) => increment.key.len(),
     }
 }
 

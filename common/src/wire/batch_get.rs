@@ -4,7 +4,6 @@
 //! error for their key, starting with the last key. The client therefore receives the first keys and can request the
 //! rest again.
 
-use super::status::error_to_wire;
 use super::v1::BatchGetResponse;
 use super::v1::batch_get_response::{Item, item::Result as R};
 use crate::limits::MAX_MESSAGE_BYTES;
@@ -20,12 +19,10 @@ pub fn limit_size(response: &mut BatchGetResponse) {
     let error = RequestError::Invalid {
         reason: format!("the response would exceed {MAX_MESSAGE_BYTES} bytes; read this key in another batch"),
     };
-    let replacement = Item {
-        result: Some(R::Error(error_to_wire(&error))),
-    };
+    let replacement = Item::from(&error);
     for item in response.items.iter_mut().rev() {
         let saved = item.encoded_len().saturating_sub(replacement.encoded_len());
-        if saved > 0 && matches!(item.result, Some(R::Value(_))) {
+        if saved > 0 && !matches!(item.result, Some(R::Error(_))) {
             *item = replacement.clone();
             excess = excess.saturating_sub(saved);
         }
@@ -47,6 +44,7 @@ mod tests {
                 value: vec![b'x'; size].into(),
                 ..v1::Value::default()
             })),
+            ..Item::default()
         };
         BatchGetResponse {
             items: sizes.into_iter().map(item).collect(),

@@ -32,7 +32,7 @@ pub struct Claims {
     pub staleness: Option<Duration>,
     /// Proof of the staleness bound.
     pub basis: StalenessBasis,
-    /// Nodes that had made the write durable.
+    /// Nodes that had made the write durable, or that answered the read of a `leaderless` group.
     pub acknowledged_by: Holders,
     /// Version of the cluster map that the node used.
     pub map_version: MapVersion,
@@ -228,6 +228,7 @@ mod tests {
             map_version: MapVersion(3),
             rounds: 1,
             elapsed: Duration::from_micros(31),
+            quorum: None,
         }
     }
 
@@ -241,9 +242,16 @@ mod tests {
             value: vec![18; 500].into(),
             version: 9,
             expires_at_ms: 0,
+            written_at_ms: 0,
         });
         let receipt = Some(receipt.into());
-        v1::GetResponse { value, receipt }.encode_to_vec()
+        v1::GetResponse {
+            value,
+            receipt,
+            siblings: Vec::new(),
+            context: Default::default(),
+        }
+        .encode_to_vec()
     }
 
     #[test]

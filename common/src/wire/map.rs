@@ -1,8 +1,9 @@
 //! Conversions of the cluster map and of keyspaces, for operators and for clients that route requests themselves.
 
+use super::leaderless::conflicts;
 use super::types::{fsync, millis, mode};
 use super::{Malformed, v1};
-use crate::keyspace::{Keyspace, KeyspaceOptions, KeyspaceSpec, Scale, Scaling, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, KeyspaceSpec, OtherGroups, Scale, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use crate::routing::{Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, KeyspaceId, MapVersion, MoveId, NodeId, SlotMove};
@@ -11,6 +12,10 @@ use std::time::Duration;
 
 impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
     fn from(options: &KeyspaceOptions) -> Self {
+        let conflicts = match options.mode.is_ordered() {
+            true => v1::Conflicts::Unspecified,
+            false => options.conflicts.into(),
+        };
         Self {
             mode: v1::Mode::from(options.mode).into(),
             replication_factor: options.replication_factor,
@@ -24,6 +29,9 @@ impl From<&KeyspaceOptions> for v1::KeyspaceOptions {
             heartbeat_ms: millis(options.timing.heartbeat),
             lease_ms: millis(options.timing.lease),
             grace_ms: millis(options.timing.grace),
+            conflicts: conflicts.into(),
+            write_quorum: options.write_quorum,
+            read_quorum: options.read_quorum,
         }
     }
 }
@@ -49,6 +57,9 @@ impl TryFrom<v1::KeyspaceOptions> for KeyspaceOptions {
                 lease: Duration::from_millis(wire.lease_ms),
                 grace: Duration::from_millis(wire.grace_ms),
             },
+            conflicts: conflicts(wire.conflicts)?,
+            write_quorum: wire.write_quorum,
+            read_quorum: wire.read_quorum,
         })
     }
 }
@@ -68,6 +79,9 @@ impl From<KeyspaceSpec> for v1::KeyspaceSpec {
             heartbeat_ms: spec.heartbeat.map(millis),
             lease_ms: spec.lease.map(millis),
             grace_ms: spec.grace.map(millis),
+            conflicts: spec.conflicts,
+            write_quorum: spec.write_quorum,
+            read_quorum: spec.read_quorum,
         }
     }
 }
@@ -88,6 +102,9 @@ impl From<v1::KeyspaceSpec> for KeyspaceSpec {
             heartbeat: ms(wire.heartbeat_ms),
             lease: ms(wire.lease_ms),
             grace: ms(wire.grace_ms),
+            conflicts: wire.conflicts,
+            write_quorum: wire.write_quorum,
+            read_quorum: wire.read_quorum,
         }
     }
 }
@@ -147,6 +164,12 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
             from: record.from.0,
             to: record.to.0,
         }),
+        other_groups: (keyspace.alteration.other_groups.iter())
+            .map(|other| m::OtherGroups {
+                groups: other.groups.iter().map(|group| group.0).collect(),
+                options: Some((&other.options).into()),
+            })
+            .collect(),
     });
     let groups = map.groups().iter().map(|(id, group)| {
         let primary = view.primary(*id);
@@ -217,13 +240,23 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         to: GroupId(moving.to),
         ..SlotMove::default()
     });
+    let mut alteration = Alteration::default();
+    for other in wire.other_groups {
+        let options = other
+            .options
+            .ok_or_else(|| Malformed::missing("other_groups.options"))?;
+        let groups = other.groups.into_iter().map(GroupId).collect();
+        alteration
+            .other_groups
+            .push(OtherGroups::new(groups, options.try_into()?));
+    }
     Ok(Keyspace {
         id: KeyspaceId(wire.id),
         name: wire.name,
         options: options.try_into()?,
         slots: slots.ok_or_else(|| Malformed("keyspace.slots must contain one group for each slot".into()))?,
         dropping: false,
-        alteration: Default::default(),
+        alteration,
         scaling: Scaling {
             current,
             ..Scaling::default()

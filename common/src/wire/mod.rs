@@ -6,6 +6,8 @@
 //! - [`batch`] - messages that carry many items.
 //! - [`batch_get`] - size limit for `BatchGet` responses.
 //! - [`types`] - types that all services share.
+//! - [`leaderless`] - siblings, clocks and quorums.
+//! - [`kv`] - requests and responses of the public key-value API.
 //! - [`map`] - cluster map and keyspaces, for operators and for clients that route requests themselves.
 //! - [`shard`] - requests and responses between routers and shard-nodes.
 //! - [`command`] - requests that become log entries.
@@ -25,6 +27,8 @@ pub mod batch_get;
 pub mod claims;
 pub mod command;
 pub mod cut;
+pub mod kv;
+pub mod leaderless;
 pub mod map;
 pub mod rights;
 pub mod shard;

@@ -1,8 +1,8 @@
 //! Checks the rights that each request of the public API needs, per keyspace. This check comes before any other
 //! processing.
 //!
-//! A conditional write also requires the read right, because its outcome reveals data. Looking up the outcome of a
-//! write or transaction requires the write right.
+//! A conditional write or an increment also requires the read right, because its outcome reveals data. Looking up the
+//! outcome of a write or transaction requires the write right.
 
 use super::status::error_to_status;
 use super::v1;
@@ -66,10 +66,18 @@ impl Needs for v1::DeleteRequest {
     }
 }
 
+impl Needs for v1::IncrementRequest {
+    fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        write(caller, &self.keyspace, true)
+    }
+}
+
 impl Needs for v1::BatchWriteRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
-        let conditional = self.writes.iter().any(|one| is_conditional(one.condition.as_ref()));
-        write(caller, &self.keyspace, conditional)
+        let reveals_data = |one: &v1::Write| {
+            is_conditional(one.condition.as_ref()) || matches!(one.mutation, Some(v1::write::Mutation::Increment(_)))
+        };
+        write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
     }
 }
 
@@ -85,6 +93,7 @@ impl Needs for v1::pipeline_op::Op {
             Self::Get(get) => get.check(caller),
             Self::Put(put) => put.check(caller),
             Self::Delete(delete) => delete.check(caller),
+            Self::Increment(increment) => increment.check(caller),
         }
     }
 }
@@ -134,9 +143,9 @@ fn is_conditional(condition: Option<&v1::Condition>) -> bool {
     condition.is_some_and(|condition| condition.must.is_some())
 }
 
-fn write(caller: &Caller, keyspace: &str, conditional: bool) -> Result<(), RequestError> {
+fn write(caller: &Caller, keyspace: &str, reveals_data: bool) -> Result<(), RequestError> {
     caller.may(Right::Write, keyspace)?;
-    match conditional {
+    match reveals_data {
         true => caller.may(Right::Read, keyspace),
         false => Ok(()),
     }

@@ -2,6 +2,7 @@
 
 use super::batch::BatchBuilder;
 use super::command::{command_from_wire, move_to_wire, writes_to_wire};
+use super::leaderless::{clock_from_wire, clock_to_wire, objects_from_wire, objects_to_wire};
 use super::{Malformed, cut, internal, status, steps, v1, watch};
 use crate::record::slot_move::{get_answer, put_answer};
 use crate::record::{decode_with, encode_with};
@@ -82,6 +83,8 @@ fn read_without_query(read: &ReadRequest) -> internal::Read {
         acceptable: read.acceptable.iter().copied().map(Into::into).collect(),
         seen: read.seen.map(Into::into),
         slots: slots_to_wire(read.slots.as_deref()),
+        quorum: read.quorum,
+        seen_clock: clock_to_wire(&read.seen_clock),
         query: None,
     }
 }
@@ -192,6 +195,8 @@ fn read_from_wire(wire: internal::Read) -> Result<ReadRequest, Malformed> {
             .collect::<Result<_, _>>()?,
         seen: wire.seen.map(Into::into),
         slots: slots_from_wire(&wire.slots)?,
+        quorum: wire.quorum,
+        seen_clock: clock_from_wire(&wire.seen_clock),
         query,
     })
 }
@@ -235,6 +240,11 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
                 .collect(),
             complete,
         }),
+        Answer::Objects(objects) => {
+            let without_keys = objects.into_iter().map(|object| (Bytes::new(), object));
+            R::Objects(objects_to_wire(without_keys, false))
+        }
+        Answer::ObjectRows { rows, complete } => R::ObjectRows(objects_to_wire(rows.into_iter(), complete)),
         Answer::Changes {
             changes,
             reached,
@@ -422,6 +432,11 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
             rows: rows.rows.into_iter().map(row_from_wire).collect::<Result<_, _>>()?,
             complete: rows.complete,
         },
+        R::Objects(objects) => Answer::Objects(objects_from_wire(objects).map(|(_, object)| object).collect()),
+        R::ObjectRows(rows) => Answer::ObjectRows {
+            complete: rows.complete,
+            rows: objects_from_wire(rows).collect(),
+        },
         R::Changes(changes) => watch::changes_from_wire(*changes)?,
         R::Written(results) => Answer::Written(write_results_from_wire(results)?),
         R::Recorded(recorded) => Answer::Outcome(recorded_from_wire(recorded)?),
@@ -456,8 +471,9 @@ pub(super) mod tests {
     use super::*;
     use bytes::Bytes;
     use fulcrum_types::{
-        ClientId, Condition, Epoch, IdempotencyKey, Index, Level, LogPosition, Mode, Mutation, NodeId, Receipt, Role,
-        Sequence, StalenessBasis, Version, WriteOp, WriteRequest,
+        ClientId, Condition, DataId, Dot, Epoch, IdempotencyKey, Index, Level, LogPosition, Mode, Mutation, NodeId,
+        QuorumReceipt, Receipt, Role, Sequence, Sibling, Siblings, StalenessBasis, Version, VersionVector, WriteOp,
+        WriteRequest,
     };
 
     /// Encodes a request and decodes it again.
@@ -498,11 +514,69 @@ pub(super) mod tests {
                         acceptable: acceptable.clone(),
                         seen,
                         slots: seen.map(|_| Box::new(SlotSet::ALL)),
+                        quorum: seen.map_or(0, |_| 3),
+                        seen_clock: seen.map(|_| clock()).unwrap_or_default(),
                         query,
                     }),
                 };
                 assert_eq!(over_the_wire(&request), Ok(request));
             }
+        }
+    }
+
+    fn clock() -> VersionVector {
+        let dot = |(actor, counter)| Dot {
+            actor: DataId(actor),
+            counter,
+        };
+        [(u64::MAX, 7), (2, 300)].into_iter().map(dot).collect()
+    }
+
+    #[test]
+    fn the_responses_of_a_leaderless_group_survive_a_round_trip() {
+        let sibling = |value: &'static str| Sibling {
+            value: value.into(),
+            written_at_ms: 5,
+            expires_at_ms: 6,
+        };
+        let object = Siblings {
+            values: vec![sibling("a"), sibling("b")],
+            context: "context".into(),
+        };
+        let outcomes = vec![
+            WriteOutcome::Stored {
+                context: "context".into(),
+                siblings: 2,
+            },
+            WriteOutcome::Incremented {
+                version: Version(3),
+                value: i64::MIN,
+            },
+            WriteOutcome::NotIncremented { overflow: true },
+            WriteOutcome::TooManySiblings,
+        ];
+        let quorum = QuorumReceipt {
+            required: 2,
+            siblings: 3,
+            clock: clock(),
+        };
+        let receipt = Receipt {
+            mode: Mode::Leaderless,
+            role: Role::Peer,
+            basis: StalenessBasis::Repair,
+            quorum: Some(Box::new(quorum)),
+            ..receipt()
+        };
+        let rows = vec![("k".into(), object.clone())];
+        for answer in [
+            Answer::Objects(vec![object, Siblings::default()]),
+            Answer::ObjectRows { rows, complete: true },
+            Answer::Written(vec![Ok(outcomes)]),
+        ] {
+            let receipt = receipt.clone();
+            let answered = Answered { answer, receipt };
+            let wire = response_to_wire(7, Ok(answered.clone()));
+            assert_eq!(response_from_wire(wire), Ok(Ok(Reply::Answered(Box::new(answered)))));
         }
     }
 
@@ -523,6 +597,7 @@ pub(super) mod tests {
             map_version: MapVersion(3),
             rounds: 1,
             elapsed: Duration::from_micros(7),
+            quorum: None,
         }
     }
 
@@ -540,7 +615,9 @@ pub(super) mod tests {
                 key: format!("k{number}").into(),
                 condition: Condition::Absent,
                 mutation: Mutation::Delete,
+                context: Default::default(),
             }],
+            quorum: 0,
         };
         let request = GroupRequest {
             keyspace: KeyspaceId(1),

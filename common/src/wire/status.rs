@@ -2,7 +2,7 @@
 //! `fulcrum.v1.Error`.
 
 use super::{types, v1};
-use fulcrum_types::{ErrorAction, GroupId, Index, Level, MapVersion, Mode, NodeId, RequestError};
+use fulcrum_types::{ErrorAction, Feature, GroupId, Index, Level, MapVersion, Mode, NodeId, RequestError};
 use prost::Message;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -31,16 +31,19 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::Fenced
         | RequestError::NotEnoughReplicas { .. }
         | RequestError::NoMajority { .. }
+        | RequestError::NoQuorum { .. }
         | RequestError::PausedForBackup
         | RequestError::SlotMoving
         | RequestError::Stopped { .. }
         | RequestError::NoDataLeft
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
+        RequestError::TooManySiblings | RequestError::NotIncremented { .. } => Code::FailedPrecondition,
         RequestError::Overloaded | RequestError::TooManyBackups { .. } => Code::ResourceExhausted,
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
         RequestError::IllegalLevel { .. }
+        | RequestError::NotInMode { .. }
         | RequestError::Invalid { .. }
         | RequestError::TransactionIdReused { .. }
         | RequestError::NoTransactions { .. } => Code::InvalidArgument,
@@ -92,6 +95,15 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.have = *have;
             wire.need = *need;
         }
+        RequestError::NoQuorum { reachable, required } => {
+            wire.have = *reachable;
+            wire.need = *required;
+        }
+        RequestError::NotInMode { feature, mode } => {
+            wire.feature = feature.name().into();
+            wire.mode = v1::Mode::from(*mode).into();
+        }
+        RequestError::NotIncremented { overflow } => wire.overflow = *overflow,
         RequestError::HistoryLost { group, seen } => {
             wire.group = group.0;
             wire.seen = Some((*seen).into());
@@ -173,6 +185,21 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
             group: GroupId(error.group),
             have: error.have,
             need: error.need,
+        },
+        "NO_QUORUM" => RequestError::NoQuorum {
+            reachable: error.have,
+            required: error.need,
+        },
+        "NOT_IN_MODE" => {
+            let feature = Feature::ALL.into_iter().find(|known| known.name() == error.feature);
+            match (feature, types::mode(error.mode)) {
+                (Some(feature), Ok(mode)) => RequestError::NotInMode { feature, mode },
+                _ => by_action(error),
+            }
+        }
+        "TOO_MANY_SIBLINGS" => RequestError::TooManySiblings,
+        "NOT_INCREMENTED" => RequestError::NotIncremented {
+            overflow: error.overflow,
         },
         "OVERLOADED" => RequestError::Overloaded,
         "DEADLINE_EXCEEDED" => RequestError::DeadlineExceeded,
@@ -314,6 +341,16 @@ mod tests {
                 have: 1,
                 need: 2,
             },
+            RequestError::NoQuorum {
+                reachable: 1,
+                required: 2,
+            },
+            RequestError::NotInMode {
+                feature: Feature::OutcomeLookups,
+                mode: Mode::Leaderless,
+            },
+            RequestError::TooManySiblings,
+            RequestError::NotIncremented { overflow: true },
             RequestError::Overloaded,
             RequestError::DeadlineExceeded,
             RequestError::HistoryLost {

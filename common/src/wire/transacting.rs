@@ -150,6 +150,11 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
         let mut writes = Vec::with_capacity(wire.writes.len());
         for r::KeyWrite { keyspace, write } in wire.writes {
             let op = WriteOp::try_from(write.ok_or_else(|| Malformed::missing("writes.write"))?)?;
+            if !op.context.is_empty() {
+                return Err(Malformed(
+                    "writes.write.context is set; transactions have no causal contexts".into(),
+                ));
+            }
             if op.condition != Condition::None {
                 conditions.push(InKeyspace {
                     keyspace: keyspace.clone(),
@@ -426,6 +431,7 @@ mod tests {
             map_version: MapVersion(5),
             rounds: 1,
             elapsed: Duration::from_micros(6),
+            quorum: None,
         }
     }
 
@@ -560,6 +566,7 @@ mod tests {
             key: key(),
             condition: Condition::Exists,
             mutation: Mutation::Delete,
+            context: Default::default(),
         };
         let mut wire = v1::CommitRequest::from(commit());
         wire.writes = vec![r::KeyWrite {

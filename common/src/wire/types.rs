@@ -1,5 +1,6 @@
 //! Conversions of types that all services share: levels, receipts, tokens, conditions and writes.
 
+use super::leaderless::{clock_from_wire, clock_to_wire};
 use super::{Malformed, v1};
 use crate::failover_budget::FailoverPauses;
 use bytes::Bytes;
@@ -89,7 +90,15 @@ impl From<v1::LogPosition> for LogPosition {
 
 impl From<&SessionToken> for v1::SessionToken {
     fn from(token: &SessionToken) -> Self {
+        let clock = |clock| v1::VersionVector {
+            dots: clock_to_wire(clock),
+        };
         Self {
+            clocks: token
+                .clocks
+                .iter()
+                .map(|(group, seen)| (group.0, clock(seen)))
+                .collect(),
             map_version: token.map_version.0,
             groups: token
                 .groups
@@ -102,7 +111,11 @@ impl From<&SessionToken> for v1::SessionToken {
 
 impl From<v1::SessionToken> for SessionToken {
     fn from(wire: v1::SessionToken) -> Self {
+        let clocks = wire.clocks.into_iter();
         Self {
+            clocks: clocks
+                .map(|(group, clock)| (GroupId(group), clock_from_wire(&clock.dots)))
+                .collect(),
             map_version: MapVersion(wire.map_version),
             groups: wire
                 .groups
@@ -120,6 +133,7 @@ impl From<Mode> for v1::Mode {
             Mode::Async => v1::Mode::Async,
             Mode::Raft => v1::Mode::Raft,
             Mode::Paxos => v1::Mode::Paxos,
+            Mode::Leaderless => v1::Mode::Leaderless,
         }
     }
 }
@@ -134,8 +148,9 @@ pub fn mode(wire: i32) -> Result<Mode, Malformed> {
         Ok(v1::Mode::Async) => Ok(Mode::Async),
         Ok(v1::Mode::Raft) => Ok(Mode::Raft),
         Ok(v1::Mode::Paxos) => Ok(Mode::Paxos),
+        Ok(v1::Mode::Leaderless) => Ok(Mode::Leaderless),
         Ok(v1::Mode::Unspecified) | Err(_) => Err(Malformed(format!(
-            "unknown mode {wire}; use MODE_SYNC, MODE_ASYNC, MODE_RAFT or MODE_PAXOS"
+            "unknown mode {wire}; use MODE_SYNC, MODE_ASYNC, MODE_RAFT, MODE_PAXOS or MODE_LEADERLESS"
         ))),
     }
 }
@@ -171,6 +186,7 @@ impl From<Role> for v1::Role {
             Role::Primary => v1::Role::Primary,
             Role::Backup => v1::Role::Backup,
             Role::Learner => v1::Role::Learner,
+            Role::Peer => v1::Role::Peer,
         }
     }
 }
@@ -184,6 +200,7 @@ pub fn role(wire: i32) -> Result<Role, Malformed> {
         Ok(v1::Role::Primary) => Ok(Role::Primary),
         Ok(v1::Role::Backup) => Ok(Role::Backup),
         Ok(v1::Role::Learner) => Ok(Role::Learner),
+        Ok(v1::Role::Peer) => Ok(Role::Peer),
         _ => Err(Malformed(format!("unknown role {wire}"))),
     }
 }
@@ -193,6 +210,8 @@ fn basis_to_wire(basis: StalenessBasis) -> v1::StalenessBasis {
         StalenessBasis::Lease => v1::StalenessBasis::Lease,
         StalenessBasis::ConfirmingRound => v1::StalenessBasis::ConfirmingRound,
         StalenessBasis::HeartbeatAck => v1::StalenessBasis::HeartbeatAck,
+        StalenessBasis::Quorum => v1::StalenessBasis::Quorum,
+        StalenessBasis::Repair => v1::StalenessBasis::Repair,
         StalenessBasis::None => v1::StalenessBasis::Unspecified,
     }
 }
@@ -202,6 +221,8 @@ pub(super) fn basis_from_wire(wire: i32) -> StalenessBasis {
         Ok(v1::StalenessBasis::Lease) => StalenessBasis::Lease,
         Ok(v1::StalenessBasis::ConfirmingRound) => StalenessBasis::ConfirmingRound,
         Ok(v1::StalenessBasis::HeartbeatAck) => StalenessBasis::HeartbeatAck,
+        Ok(v1::StalenessBasis::Quorum) => StalenessBasis::Quorum,
+        Ok(v1::StalenessBasis::Repair) => StalenessBasis::Repair,
         _ => StalenessBasis::None,
     }
 }
@@ -224,6 +245,7 @@ impl From<Receipt> for v1::Receipt {
             map_version: receipt.map_version.0,
             rounds: receipt.rounds,
             elapsed_us: micros(receipt.elapsed),
+            quorum: receipt.quorum.map(|quorum| Box::new((*quorum).into())),
         }
     }
 }
@@ -253,6 +275,7 @@ impl TryFrom<v1::Receipt> for Receipt {
             map_version: MapVersion(wire.map_version),
             rounds: wire.rounds,
             elapsed: Duration::from_micros(wire.elapsed_us),
+            quorum: wire.quorum.map(|quorum| Box::new((*quorum).into())),
         })
     }
 }
@@ -327,6 +350,7 @@ impl From<Versioned> for v1::Value {
             value: value.value,
             version: value.version.0,
             expires_at_ms: value.expires_at_ms,
+            written_at_ms: 0,
         }
     }
 }
@@ -355,11 +379,13 @@ impl From<WriteOp> for v1::Write {
                 expires_at_ms: expires_at_ms.max(1),
             }),
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),
+            Mutation::Increment { by } => v1::write::Mutation::Increment(v1::write::Increment { by }),
         };
         Self {
             key: op.key,
             condition: condition_to_wire(op.condition),
             mutation: Some(mutation),
+            context: op.context,
         }
     }
 }
@@ -370,12 +396,14 @@ impl TryFrom<v1::Write> for WriteOp {
         let mutation = match wire.mutation {
             Some(v1::write::Mutation::Put(put)) => mutation(put.value, put.ttl_ms, put.expires_at_ms)?,
             Some(v1::write::Mutation::Delete(_)) => Mutation::Delete,
+            Some(v1::write::Mutation::Increment(increment)) => Mutation::Increment { by: increment.by },
             None => return Err(Malformed::missing("write.mutation")),
         };
         Ok(Self {
             key: wire.key,
             condition: condition(wire.condition),
             mutation,
+            context: wire.context,
         })
     }
 }
@@ -409,6 +437,13 @@ impl From<WriteOutcome> for v1::WriteOutcome {
             WriteOutcome::ConditionFailed { current } => o::Outcome::ConditionFailed(o::ConditionFailed {
                 current_version: current.map(|v| v.0),
             }),
+            WriteOutcome::Stored { context, siblings } => o::Outcome::Stored(o::Stored { context, siblings }),
+            WriteOutcome::Incremented { version, value } => o::Outcome::Incremented(o::Incremented {
+                version: version.0,
+                value,
+            }),
+            WriteOutcome::NotIncremented { overflow } => o::Outcome::NotIncremented(o::NotIncremented { overflow }),
+            WriteOutcome::TooManySiblings => o::Outcome::TooManySiblings(o::TooManySiblings {}),
         };
         Self { outcome: Some(outcome) }
     }
@@ -426,6 +461,18 @@ impl TryFrom<v1::WriteOutcome> for WriteOutcome {
             Some(Outcome::ConditionFailed(c)) => Ok(Self::ConditionFailed {
                 current: c.current_version.map(Version),
             }),
+            Some(Outcome::Stored(stored)) => Ok(Self::Stored {
+                context: stored.context,
+                siblings: stored.siblings,
+            }),
+            Some(Outcome::Incremented(counter)) => Ok(Self::Incremented {
+                version: Version(counter.version),
+                value: counter.value,
+            }),
+            Some(Outcome::NotIncremented(cause)) => Ok(Self::NotIncremented {
+                overflow: cause.overflow,
+            }),
+            Some(Outcome::TooManySiblings(_)) => Ok(Self::TooManySiblings),
             None => Err(Malformed::missing("write_outcome.outcome")),
         }
     }

@@ -288,6 +288,7 @@ mod tests {
                 map_version: MapVersion(3),
                 rounds: 0,
                 elapsed: Duration::ZERO,
+                quorum: None,
             },
         };
         let wire = shard::response_to_wire(4, Ok(answered.clone()));

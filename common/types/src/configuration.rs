@@ -3,6 +3,7 @@
 //! In the modes `sync` and `async`, the metadata store holds the configuration, and only a compare-and-swap changes it.
 //! In the modes `raft` and `paxos`, the group changes its configuration itself. The metadata store then holds a copy
 //! for routers and placement, and the list of nodes that should hold a replica.
+//! In the mode `leaderless`, a group has no primary, and `in_sync` lists the replicas that have taken over the data.
 
 use crate::ids::{ConfigVersion, DataId, Epoch, NodeId};
 use crate::mode::Mode;
@@ -48,11 +49,12 @@ impl ModeChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupConfiguration {
     /// Orders the configurations of the group. In `sync` and `async`, the metadata store assigns the version. In `raft`
-    /// and `paxos`, the primary assigns it (see [`ConfigVersion::first_of`]).
+    /// and `paxos`, the primary assigns it (see [`ConfigVersion::first_of`]). Versions never decrease, even if the mode
+    /// changes (see [`GroupConfiguration::stored_in`]).
     pub version: ConfigVersion,
     /// The epoch of `primary`.
     pub epoch: Epoch,
-    /// The replica that orders writes. `None` only before the first start of the group.
+    /// The replica that orders writes. `None` before the first start of the group, and in `leaderless`.
     pub primary: Option<NodeId>,
     /// The replicas that hold every committed entry, the primary included. In `raft` and `paxos`, these are the voters,
     /// and a majority of them holds every committed entry. Sorted by node. Empty before the first start of the group.
@@ -60,14 +62,17 @@ pub struct GroupConfiguration {
     /// All nodes that should hold a replica, in sync or learning. In a new group, the first node in the list campaigns
     /// first.
     pub replicas: Vec<NodeId>,
-    /// Version of the metadata store record that `replicas` comes from. Set only if the group assigns `version` itself
-    /// (`raft` and `paxos`). Read it through [`GroupConfiguration::store_version`].
+    /// Version of the metadata store record that `replicas` comes from. Set only if the group is or once was in `raft`
+    /// or `paxos`. Read it through [`GroupConfiguration::store_version`].
     pub replicas_version: ConfigVersion,
     /// The last mode change that the group has carried out. `None` if the group still has its initial mode.
     pub mode_change: Option<ModeChange>,
     /// The epoch in which the group last changed from `async` to another mode, or 0 if it never did. Writes
     /// acknowledged in earlier epochs may have been lost.
     pub left_async_in: Epoch,
+    /// Whether the group is changing from `raft` or `paxos` to `sync`. Commits then need all voters, and a voter gives
+    /// no vote until the metadata store shows that the change has failed.
+    pub leaving_votes: bool,
 }
 
 impl GroupConfiguration {
@@ -75,6 +80,18 @@ impl GroupConfiguration {
     #[must_use]
     pub fn mode(&self, initial: Mode) -> Mode {
         self.mode_change.map_or(initial, |change| change.to)
+    }
+
+    /// Whether the group elects its primary by votes. False before the first start of a group.
+    #[must_use]
+    pub fn is_voting(&self) -> bool {
+        self.version.is_assigned_by_group() && !self.has_left_votes()
+    }
+
+    /// Whether the group was in `raft` or `paxos` once, and is in `sync` or `async` now.
+    #[must_use]
+    pub fn has_left_votes(&self) -> bool {
+        self.version.is_assigned_by_group() && self.mode_change.is_some_and(|change| !change.to.is_voting())
     }
 
     /// Whether the failover that ended `epoch` can have lost acknowledged writes. Does not consider forced starts.
@@ -107,14 +124,27 @@ impl GroupConfiguration {
     }
 
     /// This configuration as the metadata store returns it after storing it at `revision`.
+    ///
+    /// The version of a group that has left `raft` or `paxos` is above all revisions. It advances by as much as the
+    /// revision does, so every write of the record raises it.
     #[must_use]
     pub fn stored_in(mut self, revision: ConfigVersion) -> Self {
+        if self.has_left_votes() {
+            self.version = ConfigVersion(self.version_offset().saturating_add(revision.0));
+        }
         if self.version.is_assigned_by_group() {
             self.replicas_version = revision;
         } else {
             self.version = revision;
         }
         self
+    }
+
+    /// The difference between `version` and the revision of the record. It is constant after the group
+    /// [has left `raft` or `paxos`](Self::has_left_votes).
+    #[must_use]
+    pub fn version_offset(&self) -> u64 {
+        self.version.0.saturating_sub(self.store_version().0)
     }
 
     /// The primary, with the data id that the in-sync set lists.

@@ -5,7 +5,7 @@
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, Index, MapVersion, NodeId};
-use crate::mode::{Level, Mode};
+use crate::mode::{Feature, Level, Mode};
 use crate::right::Right;
 use crate::transaction::{AbortCause, TransactionId};
 use std::fmt;
@@ -73,6 +73,13 @@ pub enum RequestError {
         /// Number of voters needed for a majority.
         need: u32,
     },
+    /// This replica of a `leaderless` group reaches too few replicas for the request's quorum. Nothing was applied.
+    NoQuorum {
+        /// Number of replicas that count for a quorum and are reachable, including this one.
+        reachable: u32,
+        /// The quorum of the request.
+        required: u32,
+    },
     /// A queue is full. Nothing was applied.
     Overloaded,
     /// The deadline passed before the primary ordered the request.
@@ -100,6 +107,20 @@ pub enum RequestError {
         level: Level,
         /// The keyspace's mode.
         mode: Mode,
+    },
+    /// The keyspace's mode does not have a feature that the request uses.
+    NotInMode {
+        /// The feature.
+        feature: Feature,
+        /// The keyspace's mode.
+        mode: Mode,
+    },
+    /// The put would add a sibling to a key that already has too many.
+    TooManySiblings,
+    /// The increment changed nothing.
+    NotIncremented {
+        /// Whether the result would overflow. Otherwise the key's value is not a counter.
+        overflow: bool,
     },
     /// The keyspace does not exist.
     UnknownKeyspace {
@@ -203,6 +224,7 @@ impl RequestError {
             | RequestError::Fenced
             | RequestError::NotEnoughReplicas { .. }
             | RequestError::NoMajority { .. }
+            | RequestError::NoQuorum { .. }
             | RequestError::Overloaded
             | RequestError::DeadlineExceeded
             | RequestError::Locked { .. }
@@ -216,6 +238,9 @@ impl RequestError {
             | RequestError::BackupCutExpired { .. }
             | RequestError::TooManyBackups { .. }
             | RequestError::IllegalLevel { .. }
+            | RequestError::NotInMode { .. }
+            | RequestError::TooManySiblings
+            | RequestError::NotIncremented { .. }
             | RequestError::UnknownKeyspace { .. }
             | RequestError::Invalid { .. }
             | RequestError::TransactionIdReused { .. }
@@ -242,11 +267,15 @@ impl RequestError {
             RequestError::Fenced => "FENCED",
             RequestError::NotEnoughReplicas { .. } => "NOT_ENOUGH_REPLICAS",
             RequestError::NoMajority { .. } => "NO_MAJORITY",
+            RequestError::NoQuorum { .. } => "NO_QUORUM",
             RequestError::Overloaded => "OVERLOADED",
             RequestError::DeadlineExceeded => "DEADLINE_EXCEEDED",
             RequestError::HistoryLost { .. } => "HISTORY_LOST",
             RequestError::Compacted { .. } => "COMPACTED",
             RequestError::IllegalLevel { .. } => "ILLEGAL_LEVEL",
+            RequestError::NotInMode { .. } => "NOT_IN_MODE",
+            RequestError::TooManySiblings => "TOO_MANY_SIBLINGS",
+            RequestError::NotIncremented { .. } => "NOT_INCREMENTED",
             RequestError::UnknownKeyspace { .. } => "UNKNOWN_KEYSPACE",
             RequestError::Invalid { .. } => "INVALID",
             RequestError::OutcomeExpired => "OUTCOME_EXPIRED",
@@ -313,7 +342,7 @@ impl fmt::Display for Cause<'_> {
                 }
             }
             RequestError::SlotMoving => f.write_str("the key's slot is moving to another group"),
-            RequestError::NotReady => f.write_str("the new primary is not ready yet"),
+            RequestError::NotReady => f.write_str("the replica is not ready yet"),
             RequestError::Fenced => {
                 f.write_str("the primary's lease expired, and the in-sync replicas did not confirm its role in time")
             }
@@ -323,6 +352,10 @@ impl fmt::Display for Cause<'_> {
             RequestError::NoMajority { group, have, need } => write!(
                 f,
                 "no majority of the voters of {group} is reachable (reachable: {have}, needed: {need})"
+            ),
+            RequestError::NoQuorum { reachable, required } => write!(
+                f,
+                "too few replicas are reachable for the quorum (reachable: {reachable}, required: {required})"
             ),
             RequestError::Overloaded => f.write_str("the server is overloaded"),
             RequestError::DeadlineExceeded => f.write_str("the deadline passed"),
@@ -339,6 +372,14 @@ impl fmt::Display for Cause<'_> {
                 "group {group} has compacted its log up to index {kept_after}, but the watch is still at index {after}"
             ),
             RequestError::IllegalLevel { level, mode } => write!(f, "{mode} keyspaces cannot serve {level} reads"),
+            RequestError::NotInMode { feature, mode } => {
+                write!(f, "{mode} keyspaces do not support {}", feature.name())
+            }
+            RequestError::TooManySiblings => f.write_str("the key has too many siblings"),
+            RequestError::NotIncremented { overflow: true } => {
+                f.write_str("the counter would leave the range of a signed 64-bit integer")
+            }
+            RequestError::NotIncremented { overflow: false } => f.write_str("the key's value is not a decimal integer"),
             RequestError::UnknownKeyspace { keyspace } => write!(f, "no keyspace '{keyspace}'"),
             RequestError::OutcomeExpired => f.write_str("the idempotency key or transaction id has expired"),
             RequestError::Invalid { reason }
@@ -397,14 +438,14 @@ impl fmt::Display for RequestError {
             RequestError::WrongGroup { .. } => "the request was not applied; refresh the cluster map and retry",
             RequestError::NotPrimary { .. } => "the request was not applied; if retries fail, see `fulcrum status`",
             RequestError::SlotMoving => "the request was not applied; retry (see `fulcrum move list` if retries fail)",
-            RequestError::CannotServe { .. } => "retry at the primary or allow a weaker level",
+            RequestError::CannotServe { .. } => "retry at another replica or allow a weaker level",
             RequestError::NotReady | RequestError::Fenced => {
                 "the request was not applied; retry (see `fulcrum status` if retries fail)"
             }
             RequestError::NotEnoughReplicas { .. } => {
                 "the write was not applied; restart the missing replicas (see `fulcrum status`)"
             }
-            RequestError::NoMajority { .. } => {
+            RequestError::NoMajority { .. } | RequestError::NoQuorum { .. } => {
                 "the request was not applied; start the missing nodes or repair their network (see `fulcrum status`)"
             }
             RequestError::Overloaded => {
@@ -418,6 +459,16 @@ impl fmt::Display for RequestError {
             RequestError::IllegalLevel { .. } => {
                 "use level bounded, session or eventual, or use a sync, raft or paxos keyspace"
             }
+            RequestError::NotInMode { feature, .. } if feature.needs_order() => {
+                "the request was not applied; use a sync, async, raft or paxos keyspace"
+            }
+            RequestError::NotInMode { .. } => {
+                "the request was not applied; remove the causal context and the quorum, or use a leaderless keyspace"
+            }
+            RequestError::TooManySiblings => {
+                "the write was not applied; read the key, merge its siblings, and write the result with their context"
+            }
+            RequestError::NotIncremented { .. } => "the increment was not applied; read the key to see its value",
             RequestError::UnknownKeyspace { .. } => "see `fulcrum keyspace list`",
             RequestError::OutcomeExpired => {
                 "this attempt was not applied, but an earlier one may have been; read the data before you try again"

@@ -74,7 +74,8 @@ impl ConfigVersion {
         Self(epoch.0 << GROUP_VERSION_BITS)
     }
 
-    /// Whether a `raft` or `paxos` group, rather than the metadata store, assigned this version.
+    /// Whether this version is in the range that `raft` and `paxos` groups assign. A group stays in this range after it
+    /// has changed to `sync`.
     #[must_use]
     pub const fn is_assigned_by_group(self) -> bool {
         self.0 >> GROUP_VERSION_BITS > 0

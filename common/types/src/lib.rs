@@ -8,6 +8,7 @@
 //! - [`configuration`] - membership of a group, as the metadata store holds it.
 //! - [`entry`] - entries of a group's log.
 //! - [`certificate`] - which former primary must report the losses of a failover.
+//! - [`causal`] - causality and siblings in `leaderless` keyspaces.
 //! - [`data_size`] - amount of data in a replica.
 //! - [`traffic`] - request rates and hot slots.
 //! - [`operation`], [`transaction`] and [`error`]: requests to a group, and why they fail.
@@ -19,6 +20,7 @@
 pub mod ids;
 pub mod time;
 
+pub mod causal;
 pub mod certificate;
 pub mod configuration;
 pub mod cut;
@@ -38,6 +40,7 @@ pub mod transaction;
 pub mod transaction_request;
 pub mod watch;
 
+pub use causal::{Dot, MAX_SIBLINGS, Sibling, Siblings, VersionVector};
 pub use certificate::LossReports;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{Cut, CutAnswer, CutId, CutIntent, CutOperation, CutPage, CutPoint, CutStep, CutVerdict, PAUSE_FOREVER};
@@ -45,12 +48,12 @@ pub use data_size::DataSize;
 pub use entry::{Entry, LogPosition, Payload};
 pub use error::{ErrorAction, RequestError};
 pub use ids::*;
-pub use mode::{Fsync, Level, Mode};
+pub use mode::{Conflicts, Feature, Fsync, Level, Mode};
 pub use operation::{
     Answer, Answered, ChangesQuery, Condition, GroupRequest, IdempotencyKey, Mutation, Operation, Query, ReadRequest,
     RecordedOutcome, Version, Versioned, WriteOp, WriteOutcome, WriteRequest,
 };
-pub use receipt::{Receipt, Role, StalenessBasis};
+pub use receipt::{QuorumReceipt, Receipt, Role, StalenessBasis};
 pub use right::Right;
 pub use session::SessionToken;
 pub use slot_move::{

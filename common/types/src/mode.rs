@@ -17,6 +17,38 @@ pub enum Mode {
     Raft,
     /// As [`Mode::Raft`], but any voter that reaches a majority can become primary, even if it lacks entries.
     Paxos,
+    /// Every replica accepts reads and writes. A write is acknowledged when it is durable on `write_quorum` replicas.
+    /// The keyspace option `conflicts` decides what happens to concurrent writes.
+    Leaderless,
+}
+
+/// What a `leaderless` keyspace does with concurrent writes of one key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Conflicts {
+    /// Keeps all of them as siblings, until a write with their causal context replaces them.
+    #[default]
+    Siblings,
+    /// Keeps the write with the highest wall clock reading, and drops the others.
+    LastWriterWins,
+    /// Each value is a counter. Concurrent increments add up.
+    Counter,
+}
+
+/// A part of the API that only some modes have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Feature {
+    /// Conditional writes. They need an order of writes.
+    Conditions,
+    /// Watches. They follow a log.
+    Watches,
+    /// `GetOutcome`. It needs the stored outcomes of a log.
+    OutcomeLookups,
+    /// Writes with a causal context.
+    CausalContexts,
+    /// Requests with their own `read_quorum` or `write_quorum`.
+    Quorums,
+    /// Writes with `ordered_only`.
+    OrderedWrites,
 }
 
 /// When replicas flush acknowledged writes to disk.
@@ -101,7 +133,20 @@ impl Mode {
             Mode::Async => "async",
             Mode::Raft => "raft",
             Mode::Paxos => "paxos",
+            Mode::Leaderless => "leaderless",
         }
+    }
+
+    /// Whether a primary orders the writes of a group in a log.
+    #[must_use]
+    pub const fn is_ordered(self) -> bool {
+        !matches!(self, Mode::Leaderless)
+    }
+
+    /// Whether the mode offers linearizable reads and transactions.
+    #[must_use]
+    pub const fn is_strict(self) -> bool {
+        matches!(self, Mode::Sync | Mode::Raft | Mode::Paxos)
     }
 
     /// Whether the group elects its primary and changes its members by votes, without the metadata store.
@@ -114,23 +159,24 @@ impl Mode {
     #[must_use]
     pub const fn can_change_to(self, next: Mode) -> bool {
         match self {
+            Mode::Leaderless => !next.is_ordered(),
+            _ if !next.is_ordered() => false,
             Mode::Async => !next.is_voting(),
             Mode::Sync => true,
-            Mode::Raft | Mode::Paxos => next.is_voting(),
+            Mode::Raft | Mode::Paxos => next.is_voting() || matches!(next, Mode::Sync),
         }
     }
 
     /// The consistency level stated in the receipt of a write.
     #[must_use]
     pub const fn level_of_writes(self) -> Level {
-        match self.may_lose_writes() {
-            true => Level::Eventual,
-            false => Level::Linearizable,
+        match self.is_strict() {
+            true => Level::Linearizable,
+            false => Level::Eventual,
         }
     }
 
-    /// Whether a failover can lose acknowledged writes. Only lossless modes offer transactions and default to
-    /// linearizable reads.
+    /// Whether a failover can lose acknowledged writes. A `leaderless` group has no failovers.
     #[must_use]
     pub const fn may_lose_writes(self) -> bool {
         matches!(self, Mode::Async)
@@ -151,8 +197,74 @@ impl FromStr for Mode {
             "async" => Ok(Mode::Async),
             "raft" => Ok(Mode::Raft),
             "paxos" => Ok(Mode::Paxos),
-            other => Err(format!("unknown mode '{other}'; use sync, async, raft or paxos")),
+            "leaderless" => Ok(Mode::Leaderless),
+            other => Err(format!(
+                "unknown mode '{other}'; use sync, async, raft, paxos or leaderless"
+            )),
         }
+    }
+}
+
+impl Conflicts {
+    /// The setting's name in configuration and API.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Conflicts::Siblings => "siblings",
+            Conflicts::LastWriterWins => "last_writer_wins",
+            Conflicts::Counter => "counter",
+        }
+    }
+}
+
+impl fmt::Display for Conflicts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Conflicts {
+    type Err = String;
+    fn from_str(s: &str) -> Result<Self, String> {
+        match s {
+            "siblings" => Ok(Conflicts::Siblings),
+            "last_writer_wins" => Ok(Conflicts::LastWriterWins),
+            "counter" => Ok(Conflicts::Counter),
+            other => Err(format!(
+                "unknown conflicts '{other}'; use siblings, last_writer_wins or counter"
+            )),
+        }
+    }
+}
+
+impl Feature {
+    /// All features.
+    pub const ALL: [Self; 6] = [
+        Self::Conditions,
+        Self::Watches,
+        Self::OutcomeLookups,
+        Self::CausalContexts,
+        Self::Quorums,
+        Self::OrderedWrites,
+    ];
+
+    /// The feature's name in errors.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Feature::Conditions => "conditions",
+            Feature::Watches => "watches",
+            Feature::OutcomeLookups => "outcome lookups",
+            Feature::CausalContexts => "causal contexts",
+            Feature::Quorums => "quorums",
+            Feature::OrderedWrites => "ordered writes",
+        }
+    }
+
+    /// Whether the ordered modes have the feature. Otherwise only `leaderless` has it.
+    #[must_use]
+    pub const fn needs_order(self) -> bool {
+        !matches!(self, Feature::CausalContexts | Feature::Quorums)
     }
 }
 

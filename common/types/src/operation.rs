@@ -1,5 +1,6 @@
 //! Requests to one shard group, and their responses.
 
+use crate::causal::{Siblings, VersionVector};
 use crate::cut::{CutAnswer, CutOperation};
 use crate::entry::LogPosition;
 use crate::error::RequestError;
@@ -67,6 +68,11 @@ pub enum Mutation {
     },
     /// Removes the value. A versioned tombstone remains for the keyspace's `tombstone_retention`.
     Delete,
+    /// Adds to a counter. The value of a counter is a decimal `i64` in ASCII. A key without a value counts as 0.
+    Increment {
+        /// The amount to add. It can be negative.
+        by: i64,
+    },
 }
 
 impl Mutation {
@@ -77,12 +83,24 @@ impl Mutation {
         Mutation::Put { value, ttl: None }
     }
 
-    /// The new value. `None` for a delete.
+    /// The result of adding `by` to the counter in `value`. A key without a value counts as 0.
+    ///
+    /// # Errors
+    /// [`WriteOutcome::NotIncremented`], if the value is not a counter or the result would overflow.
+    pub fn add_to_counter(value: Option<&[u8]>, by: i64) -> Result<i64, WriteOutcome> {
+        let parse = |value| std::str::from_utf8(value).ok()?.parse::<i64>().ok();
+        let counter = value.map_or(Some(0), parse);
+        let counter = counter.ok_or(WriteOutcome::NotIncremented { overflow: false })?;
+        let sum = counter.checked_add(by);
+        sum.ok_or(WriteOutcome::NotIncremented { overflow: true })
+    }
+
+    /// The new value. `None` for a delete or an increment.
     #[must_use]
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } => Some(value),
-            Mutation::Delete => None,
+            Mutation::Delete | Mutation::Increment { .. } => None,
         }
     }
 
@@ -96,7 +114,7 @@ impl Mutation {
                 now_ms.saturating_add(ttl_ms).max(1)
             }
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
-            Mutation::Put { ttl: None, .. } | Mutation::Delete => 0,
+            Mutation::Put { ttl: None, .. } | Mutation::Delete | Mutation::Increment { .. } => 0,
         }
     }
 }
@@ -110,6 +128,8 @@ pub struct WriteOp {
     pub condition: Condition,
     /// The change to the key.
     pub mutation: Mutation,
+    /// In `leaderless`: the causal context of the values that the write replaces. Empty if the client has seen none.
+    pub context: Bytes,
 }
 
 impl WriteOp {
@@ -120,7 +140,20 @@ impl WriteOp {
             key: key.into(),
             condition: Condition::None,
             mutation,
+            context: Bytes::new(),
         }
+    }
+
+    /// This write with a causal context.
+    #[must_use]
+    pub fn with_context(self, context: Bytes) -> Self {
+        Self { context, ..self }
+    }
+
+    /// Whether the write adds to a counter.
+    #[must_use]
+    pub fn is_increment(&self) -> bool {
+        matches!(self.mutation, Mutation::Increment { .. })
     }
 }
 
@@ -139,6 +172,42 @@ pub enum WriteOutcome {
         /// Current version of the key, if it has a value.
         current: Option<Version>,
     },
+    /// A `leaderless` group stored the put or delete.
+    Stored {
+        /// The causal context for the client's next write of the key.
+        context: Bytes,
+        /// Number of values that the key has after the write, on the replica that accepted it.
+        siblings: u32,
+    },
+    /// The increment took effect.
+    Incremented {
+        /// New version of the key. 0 in `leaderless`.
+        version: Version,
+        /// The counter after the increment. In `leaderless`, it lacks increments that the replica has not received yet.
+        value: i64,
+    },
+    /// The increment changed nothing.
+    NotIncremented {
+        /// Whether the result would overflow. Otherwise the key's value is not a counter.
+        overflow: bool,
+    },
+    /// The put changed nothing, because the key already has too many siblings.
+    TooManySiblings,
+}
+
+impl WriteOutcome {
+    /// Converts the outcomes that clients receive as errors. Groups report them as outcomes, so that one key does not
+    /// fail the other writes of its request.
+    ///
+    /// # Errors
+    /// The outcome is [`Self::NotIncremented`] or [`Self::TooManySiblings`].
+    pub fn into_result(self) -> Result<Self, RequestError> {
+        match self {
+            WriteOutcome::NotIncremented { overflow } => Err(RequestError::NotIncremented { overflow }),
+            WriteOutcome::TooManySiblings => Err(RequestError::TooManySiblings),
+            outcome => Ok(outcome),
+        }
+    }
 }
 
 /// Makes retries of a write safe. The state machine stores the outcome under this key.
@@ -173,6 +242,10 @@ pub struct ReadRequest {
     /// A scan returns only rows of these slots, and fails unless the group serves them all. A watch poll without a
     /// cursor fails unless the group serves exactly these slots. Other queries ignore this field.
     pub slots: Option<Box<SlotSet>>,
+    /// In `leaderless`: the number of replicas that must answer. 0 means the default of the level.
+    pub quorum: u32,
+    /// In `leaderless`: the writes of this group that the client has seen. It takes the place of `seen`.
+    pub seen_clock: VersionVector,
     /// What to read.
     pub query: Query,
 }
@@ -186,6 +259,8 @@ impl ReadRequest {
             acceptable: Vec::new(),
             seen: None,
             slots: None,
+            quorum: 0,
+            seen_clock: VersionVector::new(),
             query,
         }
     }
@@ -293,6 +368,8 @@ pub struct WriteRequest {
     pub seen: Option<LogPosition>,
     /// The writes, applied in this order. Each has its own condition.
     pub ops: Vec<WriteOp>,
+    /// In `leaderless`: the number of replicas that must store the writes. 0 means the keyspace's `write_quorum`.
+    pub quorum: u32,
 }
 
 impl WriteRequest {
@@ -303,6 +380,7 @@ impl WriteRequest {
             idempotency,
             seen: None,
             ops,
+            quorum: 0,
         }
     }
 }
@@ -319,6 +397,18 @@ impl Operation {
             Operation::Write(requests) => requests.len(),
             _ => 1,
         }
+    }
+
+    /// Whether the operation adds to a counter. A `leaderless` group applies a repeated increment again.
+    #[must_use]
+    pub fn has_increment(&self) -> bool {
+        let Operation::Write(requests) = self else {
+            return false;
+        };
+        requests
+            .iter()
+            .flat_map(|request| &request.ops)
+            .any(WriteOp::is_increment)
     }
 }
 
@@ -374,6 +464,15 @@ pub enum Answer {
     Rows {
         /// In key order.
         rows: Vec<(Bytes, Versioned)>,
+        /// Whether the scan reached the end of the range.
+        complete: bool,
+    },
+    /// For [`Query::Get`] in a `leaderless` group: the siblings of each key.
+    Objects(Vec<Siblings>),
+    /// For [`Query::Scan`] in a `leaderless` group.
+    ObjectRows {
+        /// In key order.
+        rows: Vec<(Bytes, Siblings)>,
         /// Whether the scan reached the end of the range.
         complete: bool,
     },

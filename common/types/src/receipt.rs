@@ -1,5 +1,6 @@
 //! Receipts. Every response states the requested consistency level, the achieved level and the cost.
 
+use crate::causal::VersionVector;
 use crate::entry::LogPosition;
 use crate::ids::{Epoch, GroupId, Index, MapVersion, NodeId};
 use crate::mode::{Level, Mode};
@@ -15,6 +16,8 @@ pub enum Role {
     Backup,
     /// Catching up. Not in the in-sync set.
     Learner,
+    /// A replica of a `leaderless` group. It accepts reads and writes.
+    Peer,
 }
 
 impl Role {
@@ -25,6 +28,7 @@ impl Role {
             Role::Primary => "primary",
             Role::Backup => "backup",
             Role::Learner => "learner",
+            Role::Peer => "peer",
         }
     }
 }
@@ -47,6 +51,11 @@ pub enum StalenessBasis {
     /// The primary, while holding a valid lease, sent a heartbeat that echoed an earlier clock reading of this replica.
     /// The staleness bound counts from that reading.
     HeartbeatAck,
+    /// In `leaderless`: so many replicas answered the read that at least one of them has each acknowledged write.
+    Quorum,
+    /// In `leaderless`: repair has given this replica everything that so many replicas had, that at least one of them
+    /// had each acknowledged write. The staleness bound counts from the start of the oldest of these repairs.
+    Repair,
     /// No proof. The staleness is unknown.
     None,
 }
@@ -59,6 +68,8 @@ impl StalenessBasis {
             StalenessBasis::Lease => "lease",
             StalenessBasis::ConfirmingRound => "confirming_round",
             StalenessBasis::HeartbeatAck => "heartbeat_ack",
+            StalenessBasis::Quorum => "quorum",
+            StalenessBasis::Repair => "repair",
             StalenessBasis::None => "none",
         }
     }
@@ -69,7 +80,7 @@ impl StalenessBasis {
 pub struct Receipt {
     /// The keyspace's replication mode.
     pub mode: Mode,
-    /// The requested level. Writes count as eventual in `async` keyspaces, and otherwise as linearizable.
+    /// The requested level. Writes count as linearizable in `sync`, `raft` and `paxos`, and otherwise as eventual.
     pub asked: Level,
     /// The achieved level: the requested level, or one that the request lists as acceptable.
     pub achieved: Level,
@@ -85,7 +96,8 @@ pub struct Receipt {
     /// The applied index that a read saw, or the index of the write. For a lookup, the index of the write that was
     /// looked up.
     pub index: Index,
-    /// Nodes that had made the write durable when it was acknowledged. Empty for reads.
+    /// Nodes that had made the write durable when it was acknowledged. For a read, the replicas that answered in
+    /// `leaderless`, and otherwise empty.
     pub acknowledged_by: Vec<NodeId>,
     /// Whether the write was on disk at each of these nodes. Always false unless `fsync` is `always`.
     pub durable: bool,
@@ -100,6 +112,19 @@ pub struct Receipt {
     pub rounds: u32,
     /// Time from arrival to response in the responding node.
     pub elapsed: Duration,
+    /// Set if a `leaderless` group answered. Such a group has no log, so `epoch` and `index` are 0.
+    pub quorum: Option<Box<QuorumReceipt>>,
+}
+
+/// The part of a receipt that only `leaderless` groups state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuorumReceipt {
+    /// Number of replicas that had to answer.
+    pub required: u32,
+    /// The highest number of siblings among the keys of the response.
+    pub siblings: u32,
+    /// The writes that later reads of the session must see. Session tokens merge it.
+    pub clock: VersionVector,
 }
 
 impl Receipt {

@@ -33,6 +33,8 @@ pub struct SlotMove {
     pub decided: Option<Seal>,
     /// Whether the move was cancelled. The remaining slots then stay at the source.
     pub cancelled: bool,
+    /// The slots that a leaderless source does not serve in this round. An ordered source has its seal in its log.
+    pub sealed: SlotSet,
 }
 
 /// The point in the source's log after which the source neither reads nor writes some slots.
@@ -69,6 +71,8 @@ pub enum MoveChange {
         /// Id of the sender.
         driver: u64,
     },
+    /// Seals slots of a leaderless source, until the next change.
+    Seal(Box<SlotSet>),
     /// Assigns the sealed slots to the destination.
     Decide(Box<Seal>),
     /// Cancels the move, because the copy no longer matches the source. A later move starts a new copy.
@@ -159,7 +163,8 @@ pub enum MoveStep {
         /// The destination refuses the page unless it has stored a page that was read at this index or later.
         after: Index,
     },
-    /// The source seals slots. If transactions hold locks in them, it only stops new locks, for 1 s.
+    /// The source seals slots. If transactions hold locks in them, it only stops new locks, for 1 s. A leaderless
+    /// destination also gets this step, after the last import. It then accepts no further import in this round.
     Seal {
         /// The current round of the move.
         round: u64,
@@ -322,4 +327,8 @@ pub struct MoveAssignment {
     pub destination_slots: SlotSet,
     /// Whether a failover of the source can lose applied entries.
     pub may_lose_writes: bool,
+    /// Whether the source is leaderless.
+    pub from_leaderless: bool,
+    /// Whether the destination is leaderless.
+    pub to_leaderless: bool,
 }

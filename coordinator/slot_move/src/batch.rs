@@ -16,6 +16,8 @@ pub(crate) enum Stage {
     Sealing { since: Mono },
     /// The driver copies the last changes.
     Sealed(Seal),
+    /// The driver waits until every replica of a leaderless destination has the last changes.
+    Closing(Seal),
     /// The destination has everything. The metadata store may already have recorded the decision, so the driver must
     /// not unseal the slots by itself.
     Deciding(Seal),

@@ -190,7 +190,8 @@ impl Driver {
         }
         let remaining = newer.record.remaining;
         let is_over = |batch: &mut Batch| batch.stage != Stage::CatchingUp || !batch.slots.is_subset(&remaining);
-        if self.batch.take_if(is_over).is_some() {
+        let is_sealed = |batch: &Batch| batch.is_sealed_by(&newer.record, self.id);
+        if !self.batch.as_ref().is_some_and(is_sealed) && self.batch.take_if(is_over).is_some() {
             self.pulled = None;
         }
         self.assignment = newer;
@@ -204,11 +205,17 @@ impl Driver {
         if self.is_broken && !is_over {
             return self.store(MoveChange::Cancel);
         }
+        if let Some(effect) = self.end_pause_without_source() {
+            return effect;
+        }
         if let Some(effect) = self.settle().filter(|_| !self.is_broken) {
             return effect;
         }
         if let Some(effect) = self.clean(now, is_over) {
             return effect;
+        }
+        if self.opens_before_claim() {
+            return self.transfer(now);
         }
         let is_spent = self.spent_round == Some(round);
         if is_spent && self.source_round <= round {
@@ -319,8 +326,10 @@ impl Driver {
         };
         let effect = match batch.stage {
             Stage::CatchingUp => self.pull(changes, self.throttle.budget(self.settings.page_bytes)),
+            Stage::Sealing { .. } if self.must_seal_in_map(&batch) => self.store(MoveChange::Seal(Box::new(slots))),
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
             Stage::Sealed(_) => self.pull(changes, self.settings.page_bytes),
+            Stage::Closing(_) => self.call(self.assignment.record.to, MoveStep::Seal { round, slots }),
             Stage::Deciding(seal) => self.decide(seal),
         };
         self.batch = Some(batch);
@@ -340,12 +349,12 @@ impl Driver {
         self.store(MoveChange::Decide(Box::new(seal)))
     }
 
-    fn store(&self, change: MoveChange) -> Effect {
+    pub(crate) fn store(&self, change: MoveChange) -> Effect {
         let round = self.assignment.record.round;
         Effect::Store { round, change }
     }
 
-    fn call(&self, to: GroupId, step: MoveStep) -> Effect {
+    pub(crate) fn call(&self, to: GroupId, step: MoveStep) -> Effect {
         self.request(to, MoveRequest::Step(step))
     }
 

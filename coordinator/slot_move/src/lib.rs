@@ -12,6 +12,7 @@
 mod batch;
 mod contract;
 mod driver;
+mod leaderless;
 mod responses;
 #[cfg(test)]
 mod tests;

@@ -74,12 +74,12 @@ impl Driver {
 
     fn on_error(&mut self, group: GroupId, error: &RequestError) {
         let reason = format!("a request to group {group} failed: {}", error.why());
-        if matches!(error, RequestError::HistoryLost { .. }) {
-            // A failover lost writes that the page may contain.
+        if matches!(error, RequestError::HistoryLost { .. } | RequestError::Invalid { .. }) {
+            // A failover lost writes that the page may contain, or the destination rejects a value until it changes.
             self.pulled = None;
         }
         match self.batch.as_ref().map(|batch| batch.stage) {
-            Some(Stage::Sealing { .. } | Stage::Sealed(_)) => self.abandon_batch(reason),
+            Some(Stage::Sealing { .. } | Stage::Sealed(_) | Stage::Closing(_)) => self.abandon_batch(reason),
             _ => self.retry_later(reason),
         }
     }
@@ -132,6 +132,11 @@ impl Driver {
 
     fn on_seal(&mut self, now: Mono, sent: Mono, seal: Option<Seal>) {
         let Some(batch) = &mut self.batch else { return };
+        let sent = match batch.stage {
+            // The pause began with the seal in the cluster map.
+            Stage::Sealing { since } if self.assignment.from_leaderless => since,
+            _ => sent,
+        };
         match (seal, batch.stage) {
             (Some(seal), _) => {
                 (batch.stage, batch.pass) = (Stage::Sealed(seal), Pass::default());
@@ -195,6 +200,13 @@ impl Driver {
                     self.on_imported(now, page, copy_start.is_some(), time);
                 }
             }
+            MoveStep::Seal { .. } => {
+                if let Some(batch) = &mut self.batch
+                    && let Stage::Closing(seal) = batch.stage
+                {
+                    batch.stage = Stage::Deciding(seal);
+                }
+            }
             MoveStep::Adopt { seal, .. } => {
                 self.adoption = adoption.map(|adoption| (seal.round, adoption));
                 let since = self.sealed_since.take_if(|(round, _)| *round == seal.round);
@@ -243,7 +255,10 @@ impl Driver {
         }
         self.rest = lag;
         if let Some(batch) = self.batch.as_mut().filter(|_| lag.is_zero()) {
-            batch.stage = Stage::Deciding(seal);
+            batch.stage = match self.assignment.to_leaderless {
+                true => Stage::Closing(seal),
+                false => Stage::Deciding(seal),
+            };
         }
     }
 }

@@ -35,6 +35,7 @@ impl World {
             source_slots: SlotSet::ALL,
             destination_slots: SlotSet::EMPTY,
             may_lose_writes,
+            ..MoveAssignment::default()
         };
         Self {
             driver: Driver::new(7, assignment.clone(), Settings::default()),
@@ -67,6 +68,10 @@ impl World {
                 change: MoveChange::Finish,
                 ..
             } => "FINISH",
+            Effect::Store {
+                change: MoveChange::Seal(_),
+                ..
+            } => "SEAL",
             Effect::Sleep(_) => "",
             Effect::Done => "done",
         }
@@ -110,8 +115,9 @@ impl World {
     fn change(&mut self, round: u64, change: MoveChange) -> Input {
         let record = &mut self.assignment.record;
         if round == record.round {
-            record.round += 1;
+            (record.round, record.sealed) = (round + 1, SlotSet::EMPTY);
             match change {
+                MoveChange::Seal(slots) => record.sealed = *slots,
                 MoveChange::Claim { driver } => record.driver = driver,
                 MoveChange::Decide(seal) => {
                     (record.remaining, record.decided) = (record.remaining - seal.slots, Some(*seal))
@@ -263,4 +269,39 @@ fn a_move_is_cancelled_if_a_group_has_lost_it() {
         write_latency: None,
     })));
     assert_eq!(world.run_until("done"), "CANCEL end purge FINISH");
+}
+
+fn between_leaderless_groups() -> World {
+    let mut world = World::new(false);
+    (world.assignment.from_leaderless, world.assignment.to_leaderless) = (true, true);
+    world.driver = Driver::new(7, world.assignment.clone(), Settings::default());
+    world.give(Input::Wake);
+    world
+}
+
+#[test]
+fn leaderless_groups_confirm_the_seal_of_the_map_before_the_decision() {
+    let mut world = between_leaderless_groups();
+    assert_eq!(
+        world.run_until("SEAL"),
+        "begin open CLAIM unseal pull import pull import"
+    );
+    assert_eq!(
+        world.run_until("end"),
+        "SEAL unseal seal pull import seal DECIDE adopt release"
+    );
+}
+
+#[test]
+fn a_pause_ends_without_a_response_from_a_leaderless_source() {
+    let mut world = between_leaderless_groups();
+    world.run_until("seal");
+    world.give(Input::Answered(Err(RequestError::DeadlineExceeded)));
+    assert_eq!(world.name(), "CLAIM");
+    for (stop, first_of_next_driver) in [("seal", "CLAIM"), ("adopt", "adopt")] {
+        world.run_until(stop);
+        world.driver = Driver::new(8, world.assignment.clone(), Settings::default());
+        world.give(Input::Wake);
+        assert_eq!(world.name(), first_of_next_driver);
+    }
 }

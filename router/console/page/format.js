@@ -76,6 +76,7 @@ const WRITES_WAIT_FOR = {
   async: "the primary only",
   raft: "a majority",
   paxos: "a majority",
+  leaderless: "a quorum",
 };
 
 /** What a write waits for in a mode. Undefined for a mode that the page does not know. */

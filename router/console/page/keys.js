@@ -12,6 +12,8 @@ const PROOFS = {
   lease: "the primary's lease",
   confirming_round: "asking the backups",
   heartbeat_ack: "a recent heartbeat",
+  quorum: "asking a quorum",
+  repair: "a recent repair",
 };
 
 const browser = {
@@ -146,13 +148,10 @@ function keyList() {
   if (!page) return el("p.none", null, "Reading.");
   if (page.error) return el("p.bad", null, page.error);
   if (!page.rows.length) return el("p.none", null, "No key found.");
-  const entry = ({ key, value }) => {
+  const entry = ({ key, value, siblings }) => {
+    const preview = siblings ? plural(siblings.length, "sibling") : value && printable(value);
     const attributes = { "aria-current": key.base64 === browser.key?.base64 && "true", onclick: () => read(key) };
-    return el(
-      "li",
-      null,
-      el("button", attributes, el("code", null, printable(key)), el("span", null, printable(value))),
-    );
+    return el("li", null, el("button", attributes, el("code", null, printable(key)), el("span", null, preview)));
   };
   return [
     el("ul", { id: "key-list" }, page.rows.map(entry)),
@@ -171,12 +170,12 @@ function slip() {
     if (!key) return el("p", null, "Choose a key to see its value and the receipt of the read.");
     if (!result) return [el("div.subject", null, printable(key)), el("p", null, "Waiting for the response.")];
     if (result.error) return [el("div.subject", null, printable(key)), el("p.bad", null, result.error)];
-    const { value, receipt, written } = result;
-    const shown = el(
-      "div.value",
-      { tabindex: 0, role: "group", "aria-label": "Value" },
-      value ? printable(value) : "no value",
-    );
+    const { value, siblings, receipt, written } = result;
+    const box = (one, index) => {
+      const label = siblings ? `Sibling ${index + 1}` : "Value";
+      return el("div.value", { tabindex: 0, role: "group", "aria-label": label }, one ? printable(one) : "no value");
+    };
+    const shown = (siblings ?? [value]).map(box);
     return [el("div.subject", null, printable(key)), shown, receiptLines(receipt, value, written)];
   };
   return el("div.slip", { id: "receipt", "aria-live": "polite" }, content());
@@ -189,6 +188,7 @@ function receiptLines(receipt, value, written) {
       null,
       pairs.filter(([, text]) => text).map(([term, text]) => [el("dt", null, term), el("dd", null, text)]),
     );
+  const { quorum } = receipt;
   const staleness = receipt.staleness_us == null ? "not bounded" : duration(receipt.staleness_us / 1000);
   const total = written
     ? [receipt.durable ? "on disk at" : "in memory at", nodeNames(receipt.acknowledged_by)]
@@ -199,8 +199,10 @@ function receiptLines(receipt, value, written) {
       ["level asked", receipt.asked],
       ["level achieved", receipt.achieved],
       ["served by", `n${receipt.replica}, ${receipt.role}`],
-      ["group", `g${receipt.group}, epoch ${receipt.epoch}`],
-      ["log position", number(receipt.index)],
+      ["group", quorum ? `g${receipt.group}` : `g${receipt.group}, epoch ${receipt.epoch}`],
+      ["log position", !quorum && number(receipt.index)],
+      ["quorum", quorum && `${quorum.required}, answered by ${nodeNames(receipt.acknowledged_by)}`],
+      ["siblings", quorum?.siblings > 1 && `${quorum.siblings} concurrent values`],
       ["waited for", receipt.rounds ? `${plural(receipt.rounds, "round trip")} to replicas` : "no other replica"],
       ["elapsed", duration(receipt.elapsed_us / 1000)],
     ]),

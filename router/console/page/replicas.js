@@ -11,11 +11,13 @@ const MAX_LABELLED = 16;
 const MAX_COLUMNS = 200;
 /** An in-sync replica shows its lag from this many entries. Less is normal under load. */
 const VISIBLE_LAG = 10;
+/** A leaderless replica shows its repair backlog from this age. Repair confirms a write within a few seconds. */
+const VISIBLE_BACKLOG_MS = 5000;
 
 /** The style of a cell, its text in narrow cells, and its meaning. */
 const LEGEND = [
   ["primary", "P", "primary; elections raise its epoch"],
-  ["backup", "", "backup, in sync"],
+  ["backup", "", "backup in sync, or ready peer"],
   ["learner", "", "catching up"],
   ["backup waiting", "…", "waits for a primary"],
   ["gone", "×", "down or silent"],
@@ -26,6 +28,7 @@ const LEGEND = [
 const STATES = {
   no_primary: "It has no primary and accepts no writes.",
   no_majority: "It has no majority and accepts no writes.",
+  no_quorum: "It has too few ready replicas and accepts no writes.",
   needs_forced_start: "Its replicas have lost their data. It waits for a forced start.",
   below_minimum: "It has too few replicas in sync and accepts no writes.",
   waiting: "Its writes wait for a silent replica.",
@@ -173,7 +176,9 @@ function cell(group, node, chosen) {
 }
 
 /** The style of a cell, its text and epoch, the text for narrow cells, and the explanation. */
-function appearance(group, { node, role, epoch, reachable, silent, lag_entries }) {
+function appearance(group, replica) {
+  if (group.quorums) return peerAppearance(replica);
+  const { node, role, epoch, reachable, silent, lag_entries } = replica;
   const leads = group.primary === node;
   const behind = { text: `lag ${number(lag_entries)}`, meaning: `${plural(lag_entries, "entry", "entries")} behind` };
   if (!reachable) return { look: leads ? "gone failed" : "gone", text: "down", brief: "×", meaning: "no answer" };
@@ -201,17 +206,39 @@ function appearance(group, { node, role, epoch, reachable, silent, lag_entries }
   return lag_entries >= VISIBLE_LAG ? { look: "backup", ...behind } : { look: "backup", text: "in sync" };
 }
 
-function detail(group, step) {
+/** Like `appearance`, for a replica of a leaderless group. */
+function peerAppearance({ role, reachable, silent, lag_entries, lag_ms }) {
+  const backlog = `repair backlog of ${plural(lag_entries, "write")}`;
+  const lag = { text: `lag ${number(lag_entries)}`, meaning: `ready, ${backlog}` };
+  if (!reachable) return { look: "gone", text: "down", brief: "×", meaning: `no answer, ${backlog}` };
+  if (role !== "peer") return { look: "learner", text: lag.text, meaning: `catching up, ${backlog}` };
+  if (silent) return { look: "gone", text: "silent", brief: "?", meaning: `no peer hears it, ${backlog}` };
+  return lag_ms >= VISIBLE_BACKLOG_MS ? { look: "backup", ...lag } : { look: "backup", text: "ready" };
+}
+
+function leaderlessSentences({ quorums, replicas, state }) {
+  return [
+    `It needs no primary. A write waits for ${plural(quorums.write, "replica")}, and a read for ${quorums.read}.`,
+    STATES[state],
+    ...replicas.map((replica) => `n${replica.node}: ${peerAppearance(replica).meaning ?? "ready"}.`),
+  ];
+}
+
+function orderedSentences(group) {
   const inSync = group.replicas.filter(({ node, reachable }) => reachable && group.in_sync.includes(node));
   const others = group.replicas.filter((replica) => !inSync.includes(replica));
   const commit = Math.max(0, ...group.replicas.map((replica) => replica.commit_index));
-  const sentences = [
+  return [
     group.ready ? `n${group.primary} is its primary in epoch ${group.epoch}.` : `Its last epoch is ${group.epoch}.`,
     STATES[group.state],
     inSync.length && `In sync: ${nodeNames(inSync.map(({ node }) => node))}.`,
     ...others.map((replica) => `n${replica.node}: ${appearance(group, replica).meaning}.`),
     `${plural(commit, "log entry", "log entries")} committed.`,
   ];
+}
+
+function detail(group, step) {
+  const sentences = group.quorums ? leaderlessSentences(group) : orderedSentences(group);
   const button = (label, by, path) =>
     el("button.icon", { "aria-label": label, title: label, onclick: () => step(by) }, icon(path));
   return [

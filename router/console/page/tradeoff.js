@@ -68,12 +68,19 @@ function picture(matrix, columns) {
       el("thead", null, el("tr", null, corner("Measure"), corner("Mode"), conditions.map(heading))),
       measures(matrix).map((measure) => bars(measure, conditions)),
     ),
+    el("p.note", { id: "modes" }, legend(conditions[0].modes)),
     el(
       "p.note",
       null,
       `Each condition ran for ${seconds} s with ${number(requests_per_second)} requests per second, on this machine.`,
     ),
   ];
+}
+
+/** Says what a write waits for in each mode. */
+function legend(modes) {
+  const entry = ({ mode, waits_for }) => [el("span", { class: hue(mode) }, el("i.dot"), mode), `: ${waits_for}. `];
+  return ["A write waits for these replicas. ", modes.map(entry)];
 }
 
 function bars({ name, note, of, text, scale, bad }, conditions) {

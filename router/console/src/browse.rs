@@ -81,7 +81,7 @@ pub(crate) async fn keys(inspector: &Inspector, caller: Caller, query: Query<'_>
     let last = page.rows.last().filter(|_| !page.resume_token.is_empty());
     let rows = page.rows.iter();
     let rows: Vec<Value> = rows
-        .map(|one| row(&one.key, one.value.as_ref(), PREVIEW_BYTES))
+        .map(|one| row(&one.key, one.value.as_ref(), &one.siblings, PREVIEW_BYTES))
         .collect();
     Ok(json!({"rows": rows, "next": last.map(|last| STANDARD.encode(&last.key))}))
 }
@@ -95,15 +95,18 @@ pub(crate) async fn value(inspector: &Inspector, caller: Caller, query: Query<'_
         options: query.read_options()?,
     };
     let response = inspector.get(caller, request).await?;
-    let mut found = row(&key, response.value.as_ref(), VALUE_BYTES);
+    let mut found = row(&key, response.value.as_ref(), &response.siblings, VALUE_BYTES);
     found["receipt"] = json::receipt(&Receipt::try_from(response.receipt.unwrap_or_default())?);
     Ok(found)
 }
 
-fn row(key: &[u8], value: Option<&v1::Value>, limit: usize) -> Value {
+/// Describes a key. If it has several values, they share `limit`.
+fn row(key: &[u8], value: Option<&v1::Value>, siblings: &[v1::Value], limit: usize) -> Value {
+    let sibling = |one: &v1::Value| json::bytes(&one.value, limit / siblings.len());
     json!({
         "key": json::bytes(key, key.len()),
         "value": value.map(|value| json::bytes(&value.value, limit)),
+        "siblings": (siblings.len() > 1).then(|| siblings.iter().map(sibling).collect::<Value>()),
         "version": value.map(|value| value.version),
         "expires_at_ms": value.map(|value| value.expires_at_ms).filter(|time| *time != 0),
     })
@@ -195,6 +198,17 @@ mod tests {
         assert_eq!(page(1)["entries"][0]["index"], 50);
         assert_eq!(page(1)["entries"][0]["writes"][0]["key"]["text"], "k");
         assert_eq!(page(u64::MAX)["entries"], json!([]));
+    }
+
+    #[test]
+    fn the_siblings_of_a_key_share_the_limit() {
+        let siblings = ["milk", "eggs"].map(|value| v1::Value {
+            value: value.into(),
+            ..v1::Value::default()
+        });
+        let shown = &row(b"cart", None, &siblings, 6)["siblings"];
+        assert_eq!((&shown[0]["text"], &shown[1]["text"]), (&json!("mil"), &json!("egg")));
+        assert_eq!(row(b"cart", None, &siblings[..1], 6)["siblings"], Value::Null);
     }
 
     #[test]

@@ -23,8 +23,8 @@ pub fn bytes(all: &[u8], limit: usize) -> Value {
     json
 }
 
-/// Returns a receipt as JSON. Omits the replication fields for a read, and the staleness fields for a write. The
-/// command line prints the same form.
+/// Returns a receipt as JSON. Omits the replication fields for a read, and the staleness fields for a write, except
+/// in a leaderless group. The command line prints the same form.
 #[must_use]
 pub fn receipt(receipt: &Receipt) -> Value {
     let mut json = json!({
@@ -44,7 +44,12 @@ pub fn receipt(receipt: &Receipt) -> Value {
         "rounds": receipt.rounds,
         "elapsed_us": micros(receipt.elapsed),
     });
-    // Only the receipt of a write lists acknowledging replicas.
+    // The receipt of a leaderless read also lists replicas, so it keeps all fields.
+    if let Some(quorum) = &receipt.quorum {
+        json["quorum"] = json!({"required": quorum.required, "siblings": quorum.siblings});
+        return json;
+    }
+    // In the other modes, only the receipt of a write lists acknowledging replicas.
     let meaningless = match receipt.acknowledged_by.is_empty() {
         true => ["acknowledged_by", "durable"],
         false => ["staleness_us", "staleness_basis"],

@@ -122,6 +122,8 @@ pub(crate) enum GroupState {
     NeedsForcedStart,
     NoMajority,
     NoPrimary,
+    /// Fewer replicas of a leaderless group serve than its write quorum.
+    NoQuorum,
     BelowMinimum,
     /// The primary serves, but cannot acknowledge writes until silent replicas answer or leave the in-sync set.
     Waiting,
@@ -138,6 +140,8 @@ pub(crate) struct Group {
     pub(crate) in_sync: Vec<u64>,
     pub(crate) missing_voters: Vec<u64>,
     pub(crate) needs_forced_start: bool,
+    /// `None` in a group with a primary.
+    pub(crate) quorums: Option<Quorums>,
     pub(crate) writable: bool,
     pub(crate) state: GroupState,
     /// In the state `Waiting`: the silent replicas.
@@ -151,8 +155,15 @@ pub(crate) struct Group {
     pub(crate) wanted: usize,
 }
 
+/// The number of replicas that a request to a leaderless group waits for.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Quorums {
+    pub(crate) write: u32,
+    pub(crate) read: u32,
+}
+
 impl Group {
-    /// Number of in-sync replicas that answer both the router and the primary.
+    /// Number of in-sync replicas that answer both the router and the primary, or a peer in a leaderless group.
     pub(crate) fn live_in_sync(&self) -> usize {
         let live = self.replicas.iter().filter(|one| one.reachable && !one.silent);
         live.filter(|one| self.in_sync.contains(&one.node)).count()
@@ -170,9 +181,10 @@ pub(crate) struct Replica {
     pub(crate) role: Option<&'static str>,
     pub(crate) epoch: u64,
     pub(crate) commit_index: u64,
+    /// In a leaderless group: the repair backlog, in writes.
     pub(crate) lag_entries: u64,
     pub(crate) lag_ms: u64,
-    /// The primary has not heard this replica for half a lease.
+    /// The primary has not heard this replica for half a lease. In a leaderless group, no peer has heard it for 5 s.
     pub(crate) silent: bool,
 }
 

@@ -42,6 +42,23 @@ impl Recording {
         Self { map, status, history }
     }
 
+    /// Adds g3 of `carts` (`leaderless`), with a write quorum of 2.
+    pub(crate) fn with_leaderless(mut self) -> Self {
+        let options = KeyspaceOptions {
+            groups: 1,
+            ..KeyspaceOptions::of(Mode::Leaderless, 3)
+        };
+        self.map.add_keyspace("carts", options).unwrap();
+        let mut carts = group(3, "carts");
+        (carts.epoch, carts.primary) = (0, 0);
+        for replica in &mut carts.replicas {
+            // These times are normal between two rounds of repair.
+            (replica.role, replica.silent_ms, replica.lag_ms) = (v1::Role::Peer.into(), 3_000, 6_000);
+        }
+        self.status.groups.push(carts);
+        self
+    }
+
     /// The same cluster just after a node has stopped.
     pub(crate) fn without_node(mut self, node: u64) -> Self {
         let index = node as usize - 1;

@@ -98,7 +98,19 @@ fn group_line(
     // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = known.iter().map(|replica| &replica.missing_voters);
     let missing = missing.min_by_key(|missing| missing.len());
-    let peer = |node: NodeId| leader.and_then(|leader| leader.peers.iter().find(|peer| peer.node == node.0));
+    let options = keyspace.map(|keyspace| keyspace.options_of(id));
+    let leaderless = options.filter(|options| !options.mode.is_ordered());
+    let peer = |node: NodeId| match leaderless {
+        Some(_) => as_peers_see(&known, node),
+        None => leader?.peers.iter().find(|peer| peer.node == node.0).copied(),
+    };
+    let ready = match leaderless {
+        Some(options) => {
+            let serving = known.iter().filter(|replica| replica.ready).count();
+            serving >= options.write_quorum.max(options.read_quorum) as usize
+        }
+        None => leader.is_some_and(|leader| leader.ready),
+    };
     let replicas = group
         .replicas
         .iter()
@@ -106,24 +118,42 @@ fn group_line(
     v1::status_response::Group {
         id: id.0,
         keyspace: keyspace.map(|k| k.name.clone()).unwrap_or_default(),
-        mode: keyspace.map_or(0, |k| v1::Mode::from(k.options.mode).into()),
+        mode: options.map_or(0, |options| v1::Mode::from(options.mode).into()),
         slots: keyspace.map_or(0, |k| u32::try_from(k.slots.slots_of(id).count()).unwrap_or(0)),
         epoch: newest.map_or(0, |replica| replica.epoch),
         config_version: newest.map_or(0, |replica| replica.config_version),
         primary: newest.map_or(0, |replica| replica.primary),
         in_sync: newest.map(|replica| replica.in_sync.clone()).unwrap_or_default(),
         replicas: replicas.collect(),
-        ready: leader.is_some_and(|leader| leader.ready),
+        ready,
         needs_forced_start: !known.is_empty() && known.iter().all(|replica| replica.needs_forced_start),
         missing_voters: missing.cloned().unwrap_or_default(),
         retired: view.map.is_retired(id),
+        write_quorum: leaderless.map_or(0, |options| options.write_quorum),
+        read_quorum: leaderless.map_or(0, |options| options.read_quorum),
     }
+}
+
+/// Combines what the replicas of a `leaderless` group report about one of them. Takes the highest lag. Takes the
+/// shortest silence, so that a partitioned replica does not make the others look silent.
+fn as_peers_see(
+    replicas: &[&internal::node_status_response::Replica],
+    node: NodeId,
+) -> Option<internal::node_status_response::Peer> {
+    let reports = replicas.iter().flat_map(|replica| &replica.peers);
+    let reports = reports.filter(|peer| peer.node == node.0).copied();
+    reports.reduce(|one, other| internal::node_status_response::Peer {
+        lag_entries: one.lag_entries.max(other.lag_entries),
+        lag_ms: one.lag_ms.max(other.lag_ms),
+        silent_ms: one.silent_ms.min(other.silent_ms),
+        ..one
+    })
 }
 
 fn replica_line(
     node: NodeId,
     replica: Option<&internal::node_status_response::Replica>,
-    peer: Option<&internal::node_status_response::Peer>,
+    peer: Option<internal::node_status_response::Peer>,
 ) -> v1::status_response::Replica {
     let silent_ms = peer.map_or(0, |peer| peer.silent_ms);
     let Some(replica) = replica else {

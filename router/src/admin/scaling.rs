@@ -153,9 +153,11 @@ fn describe_current(
     line.id = record.id.0;
     line.slots_moved = line.slots.saturating_sub(record.remaining.len() as u32);
     "starting".clone_into(&mut line.phase);
-    let primary = view.primary(record.from).map(|primary| primary.node);
-    let Some((node, Ok(status))) = primary.and_then(|node| answers.get_key_value(&node)) else {
-        line.waiting = format!("the source {} has no primary that responds", record.from);
+    let Some((node, Ok(status))) = view.driver_of(keyspace).and_then(|node| answers.get_key_value(&node)) else {
+        line.waiting = match keyspace.is_leaderless(record.from) {
+            true => "the node of the move's driver does not respond".to_owned(),
+            false => format!("the source {} has no primary that responds", record.from),
+        };
         return 0.0;
     };
     let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);

@@ -102,6 +102,7 @@ fn receipt(group: GroupId) -> Receipt {
         map_version: MapVersion(1),
         rounds: 0,
         elapsed: Duration::ZERO,
+        quorum: None,
     }
 }
 

@@ -8,7 +8,7 @@ use fulcrum_common::Keyspace;
 use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::batch::PassthroughKind;
-use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, SessionToken};
+use fulcrum_types::{GroupId, Level, LogPosition, Operation, Query, ReadRequest, SessionToken, VersionVector};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -21,6 +21,8 @@ struct CoalesceKey {
     level: Level,
     acceptable: Vec<Level>,
     seen: Option<LogPosition>,
+    seen_clock: VersionVector,
+    quorum: u32,
     until: Instant,
 }
 
@@ -56,6 +58,8 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
             level: coalesce_key.level,
             acceptable: coalesce_key.acceptable,
             seen: coalesce_key.seen,
+            seen_clock: coalesce_key.seen_clock,
+            quorum: coalesce_key.quorum,
             slots: None,
             query,
         }),
@@ -64,6 +68,7 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
         passthrough: true,
         in_doubt: false,
         session: None,
+        ordered_only: false,
     };
     CoalescedRequest {
         request,
@@ -81,6 +86,8 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
         level,
         acceptable,
         seen,
+        seen_clock,
+        quorum,
         query: Query::Get { keys, .. },
         ..
     }) = request.operation
@@ -93,6 +100,8 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
             level,
             acceptable: acceptable.clone(),
             seen,
+            seen_clock: seen_clock.clone(),
+            quorum,
             slots: None,
             query,
         });
@@ -120,6 +129,8 @@ impl GetCoalescer {
             group,
             level: single.consistency.level,
             seen: single.consistency.seen(group),
+            seen_clock: single.consistency.seen_clock(group),
+            quorum: single.consistency.quorum,
             acceptable: single.consistency.acceptable,
             until: single.until,
         };
@@ -168,6 +179,7 @@ mod tests {
                 level,
                 acceptable: Vec::new(),
                 session: None,
+                quorum: 0,
             },
             until,
         }

@@ -79,7 +79,7 @@ impl<'a> Coalescer<'a> {
         write: SingleWrite<'a>,
         key_issuer: &Arc<KeyIssuer>,
     ) -> Option<CoalescedRequest> {
-        if write.is_moving() {
+        if write.keyspace_has_move() {
             let key = (write.keyspace.id, write.op.key.clone());
             self.moving.entry(key).or_default().push(write);
             return None;

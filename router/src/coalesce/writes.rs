@@ -1,4 +1,4 @@
-//! Coalesces writes to one group that have the same deadline and different keys.
+//! Coalesces writes to one group that have the same deadline and options, and different keys.
 
 use super::{CoalescedRequest, MOST};
 use crate::dispatch::RoutedRequest;
@@ -26,6 +26,8 @@ pub(crate) struct SingleWrite<'a> {
     pub(crate) op: WriteOp,
     pub(crate) idempotency: Option<IdempotencyKey>,
     pub(crate) session: Option<SessionToken>,
+    pub(crate) quorum: u32,
+    pub(crate) ordered_only: bool,
     pub(crate) until: Instant,
 }
 
@@ -37,14 +39,14 @@ impl SingleWrite<'_> {
 
     /// Returns whether slots of the keyspace are moving. A group may then reject any write for a moment, because each
     /// batch changes the cluster map, and the router can have the new map before the node.
-    pub(super) fn is_moving(&self) -> bool {
+    pub(super) fn keyspace_has_move(&self) -> bool {
         self.keyspace.scaling.current.is_some()
     }
 
     /// Returns a request with only this write.
     pub(super) fn alone(self, key_issuer: &Arc<KeyIssuer>) -> CoalescedRequest {
         let group = self.keyspace.group_of(&self.op.key);
-        let mut writes = Writes::new(self.keyspace, self.until);
+        let mut writes = Writes::like(&self);
         writes.push(group, self, key_issuer);
         writes.coalesced(group)
     }
@@ -54,6 +56,8 @@ impl SingleWrite<'_> {
 struct Writes {
     keyspace: Arc<Keyspace>,
     until: Instant,
+    quorum: u32,
+    ordered_only: bool,
     requests: Vec<WriteRequest>,
     keys: HashSet<Bytes, RandomState>,
     ids: Vec<u64>,
@@ -63,10 +67,13 @@ struct Writes {
 }
 
 impl Writes {
-    fn new(keyspace: &Arc<Keyspace>, until: Instant) -> Self {
+    /// Creates an empty buffer for writes with the deadline and options of `first`.
+    fn like(first: &SingleWrite<'_>) -> Self {
         Self {
-            keyspace: keyspace.clone(),
-            until,
+            keyspace: first.keyspace.clone(),
+            until: first.until,
+            quorum: first.quorum,
+            ordered_only: first.ordered_only,
             requests: Vec::new(),
             keys: HashSet::default(),
             ids: Vec::new(),
@@ -79,7 +86,7 @@ impl Writes {
     fn has_room_for(&self, single: &SingleWrite<'_>) -> bool {
         self.requests.len() < MOST
             && self.bytes + bytes_of(&single.op) <= MOST_BYTES
-            && self.until == single.until
+            && (self.until, self.quorum, self.ordered_only) == (single.until, single.quorum, single.ordered_only)
             && !self.keys.contains(&single.op.key)
     }
 
@@ -107,6 +114,7 @@ impl Writes {
             idempotency: Some(idempotency),
             seen,
             ops: vec![op],
+            quorum: self.quorum,
         });
     }
 
@@ -114,6 +122,7 @@ impl Writes {
         let operation = Operation::Write(self.requests);
         let request = RoutedRequest {
             passthrough: true,
+            ordered_only: self.ordered_only,
             ..requests::write(self.keyspace, group, operation, self.until)
         };
         CoalescedRequest {
@@ -157,14 +166,14 @@ impl WriteCoalescer {
         let group = single.keyspace.group_of(&single.op.key);
         match self.open.entry(group) {
             Entry::Vacant(vacant) => {
-                let writes = vacant.insert(Writes::new(single.keyspace, single.until));
+                let writes = vacant.insert(Writes::like(&single));
                 writes.push(group, single, key_issuer);
                 None
             }
             Entry::Occupied(mut open) => {
                 let writes = open.get_mut();
                 let before = (!writes.has_room_for(&single)).then(|| {
-                    let next = Writes::new(single.keyspace, single.until);
+                    let next = Writes::like(&single);
                     std::mem::replace(writes, next).coalesced(group)
                 });
                 writes.push(group, single, key_issuer);
@@ -206,6 +215,8 @@ mod tests {
             op,
             idempotency: id.is_multiple_of(2).then(|| idempotency(id)),
             session: None,
+            quorum: 0,
+            ordered_only: false,
             until,
         }
     }

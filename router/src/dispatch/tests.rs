@@ -214,3 +214,30 @@ fn a_session_read_needs_the_primary_of_a_new_owner_that_the_session_has_not_seen
     assert_eq!(request.operation, Operation::Read(read));
     assert!(!request.follow_slot(&dispatch.table.view()));
 }
+
+#[test]
+fn an_increment_in_a_leaderless_group_is_never_sent_after_an_attempt_that_may_have_been_applied() {
+    let (dispatch, ordered) = dispatch(9);
+    let options = KeyspaceOptions {
+        conflicts: fulcrum_types::Conflicts::Counter,
+        ..KeyspaceOptions::of(Mode::Leaderless, 1)
+    };
+    let leaderless = Arc::new(Keyspace {
+        options,
+        ..(*ordered).clone()
+    });
+    let increment = |keyspace: &Arc<Keyspace>, in_doubt| {
+        let operation = write(vec![WriteOp::new("k", Mutation::Increment { by: 1 })]);
+        let later = Instant::now() + Duration::from_secs(60);
+        let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
+        RoutedRequest { in_doubt, ..request }
+    };
+    for (mut request, idempotent) in [
+        (increment(&ordered, true), true),
+        (increment(&leaderless, false), false),
+    ] {
+        assert_eq!(request.adapt_to_mode(), Ok(()));
+        assert_eq!(request.kind, RequestKind::Write { idempotent });
+    }
+    assert_eq!(ended_at_once(&dispatch, increment(&leaderless, true)).code(), "UNKNOWN");
+}

@@ -76,6 +76,7 @@ fn receipt(group: GroupId, achieved: Level) -> Receipt {
         map_version: MapVersion(1),
         rounds: 0,
         elapsed: Duration::ZERO,
+        quorum: None,
     }
 }
 
@@ -97,6 +98,8 @@ fn read(level: Level, acceptable: &[Level], seen: Option<LogPosition>) -> Operat
         seen,
         slots: None,
         query: Query::get(vec!["k".into()]),
+        quorum: 0,
+        seen_clock: Default::default(),
     })
 }
 
@@ -105,6 +108,7 @@ fn write(seen: Option<LogPosition>) -> Operation {
         idempotency: None,
         seen,
         ops: vec![op("k")],
+        quorum: 0,
     }])
 }
 
@@ -137,7 +141,13 @@ fn found(request: &RoutedRequest, receipt: &Receipt) -> Option<ViolationReason> 
 
 fn message(receipt: &Receipt) -> Bytes {
     let receipt = Some(receipt.clone().into());
-    prost::Message::encode_to_vec(&v1::GetResponse { value: None, receipt }).into()
+    prost::Message::encode_to_vec(&v1::GetResponse {
+        value: None,
+        receipt,
+        siblings: Vec::new(),
+        context: Default::default(),
+    })
+    .into()
 }
 
 #[test]
@@ -370,6 +380,7 @@ fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_rece
         idempotency: None,
         seen,
         ops: vec![op("k")],
+        quorum: 0,
     };
     let good = |group| Receipt {
         acknowledged_by: vec![NODE, NodeId(2)],
@@ -400,6 +411,46 @@ fn checks_every_response_to_a_coalesced_request_except_errors_which_have_no_rece
     };
     let last = [Some(good.clone()), Some(good), Some(alone)];
     assert_eq!(reason(&request, &many(&last)), Some(ViolationReason::Acknowledgements));
+}
+
+#[test]
+fn a_leaderless_receipt_must_name_the_quorum_and_prove_its_level() {
+    use ViolationReason::{Acknowledgements, Proof};
+    let keyspace = keyspace(Mode::Leaderless);
+    let (session, eventual) = (Level::Session, Level::Eventual);
+    for (level, quorum, achieved, replicas, expected) in [
+        (None, 0, eventual, 2, None),
+        (None, 0, eventual, 1, Some(Acknowledgements)),
+        (None, 3, eventual, 2, Some(Acknowledgements)),
+        (Some(session), 0, session, 2, None),
+        (Some(session), 0, session, 1, Some(Acknowledgements)),
+        (Some(session), 0, eventual, 2, Some(ViolationReason::Level)),
+        (Some(session), 0, Level::Linearizable, 3, Some(Proof)),
+        (Some(eventual), 0, eventual, 1, None),
+        (Some(eventual), 2, eventual, 1, Some(Acknowledgements)),
+        (Some(bounded(9)), 0, bounded(9), 1, None),
+        (Some(bounded(8)), 0, bounded(8), 1, Some(Proof)),
+    ] {
+        let operation = match level {
+            Some(level) => Operation::Read(ReadRequest {
+                quorum,
+                ..ReadRequest::new(level, Query::get(vec!["k".into()]))
+            }),
+            None => Operation::Write(vec![WriteRequest {
+                quorum,
+                ..WriteRequest::new(None, vec![op("k")])
+            }]),
+        };
+        let request = request(&keyspace, operation);
+        let receipt = Receipt {
+            role: Role::Peer,
+            acknowledged_by: (1..=replicas).map(NodeId).collect(),
+            staleness: Some(Duration::from_millis(9)),
+            basis: StalenessBasis::Repair,
+            ..receipt(request.group, achieved)
+        };
+        assert_eq!(found(&request, &receipt), expected, "{level:?}, {quorum}: {receipt:?}");
+    }
 }
 
 #[test]

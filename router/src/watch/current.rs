@@ -23,7 +23,7 @@ use super::follow::{GroupWatcher, OwnershipEntry, WatchPage};
 use crate::scan::{after_prefix, successor};
 use crate::service::unexpected;
 use bytes::Bytes;
-use fulcrum_common::wire::v1;
+use fulcrum_common::wire::kv::KeyValues;
 use fulcrum_types::{
     Answer, Cursor, Level, LogPosition, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet,
     Versioned,
@@ -102,10 +102,10 @@ impl GroupWatcher<'_> {
         if let Some(through) = page.through {
             self.position.add_loading(through, page.slots);
         }
-        let rows = page.rows.into_iter().map(|(key, value)| v1::scan_page::Row {
-            key,
-            value: Some(value.into()),
-        });
+        let rows = page
+            .rows
+            .into_iter()
+            .map(|(key, value)| KeyValues::from(Some(value)).into_row(key));
         self.send(rows.collect(), Vec::new(), ReplicatedTime::default(), &page.receipt)
             .await;
         Ok(None)

@@ -33,7 +33,7 @@ use fulcrum_common::Keyspace;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{
-    GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier, WatchToken,
+    Feature, GroupId, Level, Operation, ReadRequest, RequestError, Selection, TraceContext, WatchFrontier, WatchToken,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -111,6 +111,10 @@ pub(crate) async fn open(
         service.catch_up(token.map_version, until).await?;
     }
     let keyspace = service.keyspace(&request.keyspace)?;
+    if !keyspace.options.mode.is_ordered() {
+        let (feature, mode) = (Feature::Watches, keyspace.options.mode);
+        return Err(RequestError::NotInMode { feature, mode });
+    }
     let selection = selection(request.keys);
     let watched_groups = service.watches.admit(start::owners(&keyspace, &selection).len())?;
     let (keyspace, mut token) = match from {
@@ -169,6 +173,7 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: I
         passthrough: false,
         in_doubt: false,
         session: None,
+        ordered_only: false,
     }
 }
 

@@ -8,10 +8,11 @@
 //! do. An [`Effect::Send`] names the write that must be durable before the message leaves. Tests can therefore check
 //! that no replica acknowledges an entry before it is on disk.
 //!
-//! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. Other protocols will implement the same
-//! contract.
+//! [`ordered`] implements the modes `sync`, `async`, `raft` and `paxos`. [`leaderless`] implements the mode of that name.
+//! It has no log, and therefore its own contract.
 
 pub mod contract;
+pub mod leaderless;
 pub mod ordered;
 
 pub use contract::*;

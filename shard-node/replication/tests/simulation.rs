@@ -34,6 +34,8 @@ struct Simulation {
     replace: bool,
     /// Whether disks can be lost in this run.
     loses_disks: bool,
+    /// Whether `async` was requested since the group last completed a change to a voting mode.
+    was_asked_for_async: bool,
 }
 
 impl Simulation {
@@ -93,6 +95,7 @@ impl Simulation {
             writes: 0,
             replace,
             loses_disks: mode != Mode::Async,
+            was_asked_for_async: false,
         }
     }
 
@@ -276,7 +279,7 @@ impl Simulation {
         let w = &self.world;
         let is_intact = |m: &Member| w.nodes[&m.node].durable.data == m.data;
         match w.options.mode_change.map_or(w.options.mode, |change| change.to) {
-            Mode::Async => false,
+            Mode::Async | Mode::Leaderless => false,
             Mode::Sync => {
                 let mut members = w.configuration.in_sync.iter();
                 w.late.is_empty() && members.any(|m| m.node != id && is_intact(m))
@@ -524,6 +527,15 @@ const TOO_RARE: [Bug; 15] = [
     Bug::RequestBeforeDurable,
 ];
 
+/// Planted bugs that only a change from `raft` or `paxos` to `sync` shows.
+#[cfg(feature = "planted-bugs")]
+const IN_CHANGE_TO_SYNC: [Bug; 4] = [
+    Bug::VoteWhileFrozen,
+    Bug::LeaveVotesWithMajority,
+    Bug::LeaveVotesAfterCancel,
+    Bug::WithdrawProposedChange,
+];
+
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn planted_bugs_are_found() {
@@ -537,7 +549,11 @@ fn planted_bugs_are_found() {
     for bug in Bug::ALL.iter().filter(is_wanted) {
         let hunt = |seed: u64| {
             MODES.into_iter().find_map(|mode| {
-                let run = || play(Simulation::new_with(seed, mode, Some(*bug)), seed, mode, false);
+                let sim = || Simulation::new_with(seed, mode, Some(*bug));
+                let run = || match IN_CHANGE_TO_SYNC.contains(bug) && mode.is_voting() {
+                    true => sim().leave_votes_repeatedly(),
+                    false => play(sim(), seed, mode, false).map(drop),
+                };
                 std::panic::catch_unwind(run).map_or_else(|_| Some("an assertion failed".into()), Result::err)
             })
         };

@@ -86,6 +86,7 @@ impl KeyValueService {
             seen,
             slots,
             mut query,
+            ..
         } = request;
         let mapped = slots.as_deref().map_or(Ok(()), |slots| self.check_slots(node, slots));
         if let Err(error) = mapped.and_then(|()| self.check_query(node, &mut query)) {
@@ -198,7 +199,7 @@ impl KeyValueService {
 }
 
 /// Clamps the row and byte limits of a scan. A limit of 0 selects the default.
-fn scan_bounds(limit: u32, max_bytes: u32) -> (u32, u32) {
+pub(crate) fn scan_bounds(limit: u32, max_bytes: u32) -> (u32, u32) {
     let limit = if limit == 0 {
         DEFAULT_SCAN_ROWS
     } else {

@@ -29,7 +29,7 @@ const RATE_MIN: f32 = 0.02;
 
 /// The traffic counters of one replica.
 #[derive(Debug, Default)]
-pub(super) struct HotSlots {
+pub(crate) struct HotSlots {
     /// Number of keys to skip before the next sample.
     skip: Cell<u32>,
     counters: RefCell<Option<Box<Counters>>>,
@@ -58,7 +58,7 @@ struct SlotCounter {
 impl HotSlots {
     /// Counts one key. Calls `describe` for its slot and its bytes only if the key is sampled.
     #[inline]
-    fn count(&self, now: Mono, describe: impl FnOnce() -> (Slot, usize)) {
+    pub(crate) fn count(&self, now: Mono, describe: impl FnOnce() -> (Slot, usize)) {
         match self.skip.get().checked_sub(1) {
             Some(skip) => self.skip.set(skip),
             None => self.sample(now, describe()),
@@ -86,7 +86,7 @@ impl HotSlots {
     }
 
     /// The current rates.
-    pub(super) fn traffic(&self, now: Mono) -> Traffic {
+    pub(crate) fn traffic(&self, now: Mono) -> Traffic {
         let mut counters = self.counters.borrow_mut();
         counters.take_if(|counters| {
             counters.update(now);

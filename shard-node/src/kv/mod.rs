@@ -40,9 +40,11 @@ mod watches;
 mod write_table;
 mod writes;
 
+pub(crate) use admission::scan_bounds;
 pub(crate) use apply::open_machine;
 #[cfg(test)]
 pub(crate) use cuts::{SNAPSHOT_LEASE, SNAPSHOTS_MAX};
+pub(crate) use hot_slots::HotSlots;
 #[cfg(test)]
 pub(crate) use in_doubt::verdict_of;
 
@@ -59,7 +61,6 @@ use fulcrum_types::{
     GroupId, Level, LogPosition, Mode, ModeChange, Mono, NodeId, Now, Receipt, RequestError, SlotSet, StalenessBasis,
     TransactionId,
 };
-use hot_slots::HotSlots;
 use read_table::Reads;
 use std::sync::Arc;
 use transaction_tasks::TransactionTasks;
@@ -343,6 +344,7 @@ impl KeyValueService {
             map_version: node.map_version(),
             rounds: 0,
             elapsed: now.since(arrived),
+            quorum: None,
         }
     }
 }

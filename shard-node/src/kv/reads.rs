@@ -360,8 +360,11 @@ impl KeyValueService {
 /// Returns the log index of the write request that had these outcomes, or `None` if none of its writes was applied.
 fn index_of(outcomes: &[WriteOutcome]) -> Option<Index> {
     let versions = outcomes.iter().filter_map(|outcome| match outcome {
-        WriteOutcome::Applied { version, .. } => Some(Index(version.0)),
-        WriteOutcome::ConditionFailed { .. } => None,
+        WriteOutcome::Applied { version, .. } | WriteOutcome::Incremented { version, .. } => Some(Index(version.0)),
+        WriteOutcome::ConditionFailed { .. }
+        | WriteOutcome::NotIncremented { .. }
+        | WriteOutcome::Stored { .. }
+        | WriteOutcome::TooManySiblings => None,
     });
     versions.max()
 }

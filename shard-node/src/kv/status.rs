@@ -33,6 +33,7 @@ impl KeyValueService {
                 locked_keys: self.machine.locked_keys(),
                 waiting: self.transactions.lock_queue.len(),
             },
+            leaderless: None,
         }
     }
 

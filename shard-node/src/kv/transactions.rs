@@ -14,8 +14,8 @@ use fulcrum_common::key::{validate_key, validate_value};
 use fulcrum_common::limits::{MAX_PARTICIPANTS, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use fulcrum_replication::Proposal;
 use fulcrum_types::{
-    Answer, Answered, Condition, Mono, Now, Part, Participant, PrepareRequest, RequestError, Resolution, Role,
-    TransactionAnswer, TransactionId, TransactionOperation,
+    Answer, Answered, Condition, Mono, Mutation, Now, Part, Participant, PrepareRequest, RequestError, Resolution,
+    Role, TransactionAnswer, TransactionId, TransactionOperation,
 };
 use std::collections::BTreeSet;
 
@@ -133,6 +133,11 @@ impl KeyValueService {
             }
         }
         for write in &part.writes {
+            if matches!(write.mutation, Mutation::Increment { .. }) {
+                return Err(invalid(
+                    "a transaction cannot increment a key; read the key and put the new value".into(),
+                ));
+            }
             if let Some(value) = write.mutation.value() {
                 validate_value(value)?;
                 bytes += value.len();

@@ -21,6 +21,7 @@ mod status;
 mod voters;
 
 pub(crate) use io::{NodeIo, ReplicaFault};
+pub(crate) use run::durability;
 
 use crate::storage::{Generation, GroupStore, LogBase, Noted, OpenedGroup, StorageError};
 use failover::Failover;

@@ -196,7 +196,7 @@ impl ReplicatedLog {
 }
 
 /// How durable the core's writes must be before they count as persisted.
-fn durability(fsync: Fsync) -> Durability {
+pub(crate) fn durability(fsync: Fsync) -> Durability {
     match fsync {
         Fsync::Always => Durability::Synced,
         Fsync::Interval | Fsync::Never => Durability::Written,

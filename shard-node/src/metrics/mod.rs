@@ -3,6 +3,7 @@
 //! Labels are keyspaces, groups on this node, peers and hot slots. The number of label values grows with the cluster, but not
 //! with the number of clients or keys.
 
+mod leaderless;
 mod placement;
 mod refresh;
 mod requests;
@@ -16,6 +17,7 @@ pub(crate) use slot_moves::MoveMetrics;
 use crate::event::{FailoverPhases, Observation};
 use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics};
 use fulcrum_types::Role;
+use leaderless::LeaderlessMetrics;
 use prometheus::{GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 use std::time::Duration;
 use traffic::TrafficMetrics;
@@ -84,6 +86,7 @@ pub(crate) struct NodeMetrics {
     keys: IntGaugeVec,
     data_bytes: IntGaugeVec,
     traffic: TrafficMetrics,
+    leaderless: LeaderlessMetrics,
     disk_free: IntGaugeVec,
     disk_size: IntGaugeVec,
     quiescent: IntGauge,
@@ -291,7 +294,11 @@ impl NodeMetrics {
             )?,
             link_up: make.gauge("link_up", "1 while the connection to a peer is open.", by_peer)?,
             replicas: make.gauge("replicas", "Replicas on this node, by role.", &["keyspace", "role"])?,
-            epoch: make.gauge("epoch", "Epoch of each group with a replica on this node.", by_group)?,
+            epoch: make.gauge(
+                "epoch",
+                "Epoch of each ordered group with a replica on this node.",
+                by_group,
+            )?,
             in_sync: make.gauge(
                 "in_sync_replicas",
                 "Size of the in-sync set of each group led by this node.",
@@ -345,6 +352,7 @@ impl NodeMetrics {
                 by_group,
             )?,
             traffic: TrafficMetrics::new(&metrics)?,
+            leaderless: LeaderlessMetrics::new(&metrics)?,
             disk_free: make.gauge(
                 "disk_free_bytes",
                 "Free space on the disk with the data directory.",
@@ -437,6 +445,9 @@ impl NodeMetrics {
                 self.in_doubt_time.with_label_values(labels).observe(took.as_secs_f64());
             }
             Observation::InvalidAbort { .. } => count(&self.invalid_aborts, 1),
+            Observation::SiblingsRead { .. } | Observation::LeaderlessCounts { .. } => {
+                self.leaderless.observe(keyspace, observation);
+            }
             Observation::SnapshotEnded { .. }
             | Observation::NewData { .. }
             | Observation::MajorityChanged { .. }
@@ -540,6 +551,7 @@ mod tests {
             },
             traffic: fulcrum_types::Traffic::default(),
             transactions: TransactionsStatus::default(),
+            leaderless: None,
         }
     }
 
@@ -584,6 +596,46 @@ mod tests {
         assert_eq!(series(), [hot(2), hot(3), hot(4), total]);
         metrics.replicas(&[status(1, Role::Primary, 2)]);
         assert!(series().is_empty());
+    }
+
+    #[test]
+    fn a_leaderless_replica_exports_its_repair_backlog_and_no_epoch() {
+        use fulcrum_replication::leaderless::{self, Counts, PeerStatus, Totals};
+        let peer = |backlog| PeerStatus {
+            node: NodeId(2),
+            in_sync: true,
+            reachable: false,
+            silent: Duration::ZERO,
+            backlog,
+            blocking: Duration::from_secs(backlog),
+        };
+        let replica = |group| GroupStatus {
+            mode: Mode::Leaderless,
+            leaderless: Some(leaderless::Status {
+                data: 1.into(),
+                version: ConfigVersion(1),
+                ready: true,
+                handed_over: false,
+                staleness: None,
+                actors: 1,
+                indexed: 0,
+                waiting: 0,
+                peers: vec![peer(group)],
+                totals: Totals::default(),
+                counts: Counts::default(),
+            }),
+            ..status(group, Role::Peer, 2)
+        };
+        let metrics = NodeMetrics::new().unwrap();
+        metrics.replicas(&[replica(3), replica(4)]);
+        let encoder = prometheus::TextEncoder::new();
+        let text = encoder.encode_to_string(&metrics.served().registry().gather()).unwrap();
+        let has = |series: &str| text.contains(&format!("fulcrum_shard_node_{series}"));
+        assert!(has("repair_backlog{keyspace=\"users\",peer=\"n2\"} 7"), "{text}");
+        assert!(has(
+            "garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"
+        ));
+        assert!(!has("epoch") && !has("group_ready") && !has("in_sync_replicas"));
     }
 
     #[test]

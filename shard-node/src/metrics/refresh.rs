@@ -53,6 +53,7 @@ impl NodeMetrics {
             gauge.reset();
         }
         self.traffic.set(statuses);
+        self.leaderless.set(statuses);
         self.lag_seconds.reset();
         self.in_doubt_age.reset();
         let mut lags: BTreeMap<(&str, NodeId), Lag> = BTreeMap::new();
@@ -73,7 +74,10 @@ impl NodeMetrics {
             self.replicas
                 .with_label_values(&[keyspace.as_str(), status.role.name()])
                 .inc();
-            self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
+            // Alerts expect a primary for each group that has an epoch.
+            if mode.is_ordered() {
+                self.epoch.with_label_values(&labels).set(gauge(status.epoch.0));
+            }
             self.keys.with_label_values(&labels).set(gauge(size.keys));
             self.data_bytes.with_label_values(&labels).set(gauge(size.bytes));
             if mode.is_voting() {
@@ -199,6 +203,6 @@ fn raise(counter: &IntCounterVec, label: &str, to: u64) {
     counter.inc_by(to.saturating_sub(counter.get()));
 }
 
-fn gauge(value: u64) -> i64 {
+pub(super) fn gauge(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -3,6 +3,7 @@
 use super::{GroupStatus, NodeContext};
 use crate::event::{CallId, RequestId};
 use crate::kv::{Forgotten, KeyValueService, Tick};
+use crate::leaderless::LeaderlessService;
 use crate::log::ReplicaFault;
 use crate::storage::BatchId;
 use fulcrum_common::keyspace::Keyspace;
@@ -13,13 +14,16 @@ use std::sync::Arc;
 /// A replica that this node hosts.
 pub(super) enum HostedReplica {
     /// The group orders writes in a replicated log.
-    Ordered(KeyValueService),
+    Ordered(Box<KeyValueService>),
+    /// Every replica of the group accepts writes.
+    Leaderless(Box<LeaderlessService>),
 }
 
 impl HostedReplica {
     pub(super) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.tick(node, now, tick),
+            Self::Leaderless(service) => service.tick(node, now, tick),
         }
     }
 
@@ -33,6 +37,7 @@ impl HostedReplica {
     ) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.receive(node, now, from, message),
+            Self::Leaderless(service) => service.receive(node, now, from, message),
         }
     }
 
@@ -40,6 +45,7 @@ impl HostedReplica {
     pub(super) fn control(&mut self, node: &mut NodeContext, now: Now, input: Input) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.control(node, now, input),
+            Self::Leaderless(service) => service.control(node, now, input),
         }
     }
 
@@ -53,6 +59,7 @@ impl HostedReplica {
     ) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.request(node, now, id, request),
+            Self::Leaderless(service) => service.request(node, now, id, request),
         }
     }
 
@@ -66,6 +73,7 @@ impl HostedReplica {
     ) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.answered(node, now, call, result),
+            Self::Leaderless(_) => Ok(()),
         }
     }
 
@@ -73,6 +81,7 @@ impl HostedReplica {
     pub(super) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.batch_done(node, now, done),
+            Self::Leaderless(service) => service.batch_done(node, now, done),
         }
     }
 
@@ -80,6 +89,10 @@ impl HostedReplica {
     pub(super) fn release(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         match self {
             Self::Ordered(service) => service.release(node, now),
+            Self::Leaderless(service) => {
+                service.release(node, now.mono);
+                Ok(())
+            }
         }
     }
 
@@ -88,6 +101,7 @@ impl HostedReplica {
     pub(super) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
         match self {
             Self::Ordered(service) => service.end_iteration(node, now),
+            Self::Leaderless(service) => service.end_iteration(node, now),
         }
     }
 
@@ -95,6 +109,7 @@ impl HostedReplica {
     pub(super) fn forget(&mut self, node: &mut NodeContext, now: Now, id: RequestId) -> Forgotten {
         match self {
             Self::Ordered(service) => service.forget(node, now, id),
+            Self::Leaderless(service) => service.forget(id),
         }
     }
 
@@ -102,12 +117,14 @@ impl HostedReplica {
     pub(super) fn give_up(&mut self, node: &mut NodeContext, error: &RequestError) {
         match self {
             Self::Ordered(service) => service.give_up(node, error),
+            Self::Leaderless(service) => service.give_up(node, error),
         }
     }
 
     pub(super) fn status(&self, now: Now) -> GroupStatus {
         match self {
             Self::Ordered(service) => service.status(now),
+            Self::Leaderless(service) => service.status(now),
         }
     }
 
@@ -115,12 +132,14 @@ impl HostedReplica {
     pub(super) fn readiness(&self, node: NodeId, now: Now) -> Result<(), String> {
         match self {
             Self::Ordered(service) => service.readiness(node, now),
+            Self::Leaderless(service) => service.readiness(),
         }
     }
 
     pub(super) fn keyspace(&self) -> &Arc<Keyspace> {
         match self {
             Self::Ordered(service) => service.keyspace(),
+            Self::Leaderless(service) => service.keyspace(),
         }
     }
 
@@ -128,6 +147,7 @@ impl HostedReplica {
     pub(super) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         match self {
             Self::Ordered(service) => service.set_keyspace(keyspace),
+            Self::Leaderless(service) => service.set_keyspace(keyspace),
         }
     }
 
@@ -135,13 +155,23 @@ impl HostedReplica {
     pub(super) fn ordered(&self) -> Option<&KeyValueService> {
         match self {
             Self::Ordered(service) => Some(service),
+            Self::Leaderless(_) => None,
         }
     }
 
-    /// Returns the key-value service mutably if this is an `Ordered` replica.
-    pub(super) fn ordered_mut(&mut self) -> Option<&mut KeyValueService> {
+    /// Returns the service if this is a `Leaderless` replica.
+    pub(super) fn leaderless(&self) -> Option<&LeaderlessService> {
         match self {
-            Self::Ordered(service) => Some(service),
+            Self::Ordered(_) => None,
+            Self::Leaderless(service) => Some(service),
+        }
+    }
+
+    /// Changes how many bytes of hot records the replica may cache.
+    pub(super) fn resize_cache(&mut self, bytes: usize) {
+        match self {
+            Self::Ordered(service) => service.resize_cache(bytes),
+            Self::Leaderless(service) => service.resize_cache(bytes),
         }
     }
 }

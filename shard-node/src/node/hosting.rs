@@ -5,7 +5,6 @@ use super::hosted::HostedReplica;
 use super::leaving::Belonging;
 use super::restart::Opener;
 use crate::event::Observation;
-use crate::kv::KeyValueService;
 use crate::log::ReplicaFault;
 use crate::storage::{Reader, Space, StorageError, Store};
 use bytes::Buf;
@@ -31,6 +30,10 @@ impl Node {
                 // Retain only running replicas. A stopped replica can neither report lost writes nor vote.
                 Belonging::Retained if self.replicas.contains_key(&group) => {
                     self.retained.insert(group);
+                    // A leaderless replica takes its slots from the map, so it must not keep an old one.
+                    if let Some(keyspace) = map.keyspace_of(group).filter(|found| found.is_leaderless(group)) {
+                        self.place(now, group, keyspace.clone());
+                    }
                 }
                 Belonging::Retained | Belonging::Elsewhere => self.dismiss(group),
             }
@@ -48,8 +51,8 @@ impl Node {
     /// Gives every replica the same share of the node's cache.
     fn share_cache(&mut self) {
         self.context.cache_share = self.context.settings.cache_bytes / self.replicas.len().max(1);
-        for service in self.replicas.values_mut().filter_map(HostedReplica::ordered_mut) {
-            service.resize_cache(self.context.cache_share);
+        for replica in self.replicas.values_mut() {
+            replica.resize_cache(self.context.cache_share);
         }
     }
 
@@ -59,6 +62,7 @@ impl Node {
 
     /// Starts a replica of a group. If the replica already exists, updates its keyspace.
     pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
+        let keyspace = keyspace.for_group(id);
         if let Some(replica) = self.replicas.get_mut(&id) {
             replica.set_keyspace(keyspace);
             return;
@@ -95,21 +99,19 @@ impl Node {
         self.host(now, id, started);
     }
 
-    fn start(
-        &mut self,
-        now: Now,
-        opened: Result<KeyValueService, ReplicaFault>,
-    ) -> Result<KeyValueService, ReplicaFault> {
-        let mut service = opened?;
-        service.start(&mut self.context, now)?;
-        Ok(service)
+    fn start(&mut self, now: Now, opened: Result<HostedReplica, ReplicaFault>) -> Result<HostedReplica, ReplicaFault> {
+        let mut replica = opened?;
+        if let HostedReplica::Ordered(service) = &mut replica {
+            service.start(&mut self.context, now)?;
+        }
+        Ok(replica)
     }
 
     /// Hosts a replica that has started. A replica that could not start stays stopped until an operator acts.
-    fn host(&mut self, now: Now, id: GroupId, started: Result<KeyValueService, ReplicaFault>) {
+    fn host(&mut self, now: Now, id: GroupId, started: Result<HostedReplica, ReplicaFault>) {
         match started {
-            Ok(service) => {
-                self.replicas.insert(id, HostedReplica::Ordered(service));
+            Ok(replica) => {
+                self.replicas.insert(id, replica);
                 self.quiescence.active.insert(id, now.mono);
             }
             Err(ReplicaFault::Node(reason)) => self.die(reason),

@@ -16,23 +16,26 @@
 //! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
 //!   voters themselves, and the metadata store is updated afterwards. The store can lag, especially after a restore
 //!   from a backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
+//! - In `leaderless`, a removed replica can have the only copy of a write. It stays until the remaining replicas have
+//!   all its writes (`leaderless/membership.rs`).
 //!
 //! Loss certificates stay on disk until the group itself is dropped.
 
 use super::Node;
 use crate::event::Observation;
+use crate::leaderless::LeaderlessService;
 use crate::storage::{GroupStore, Kept};
 use fulcrum_common::map::ClusterMap;
 use fulcrum_replication::HardState;
-use fulcrum_types::{Epoch, GroupId, Member, Now};
+use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
 
 /// Where a replica belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Belonging {
     /// The replica belongs on this node. The node also assumes this if its cluster map may be outdated.
     Here,
-    /// The replica does not belong on this node, but its group still needs it, either to report lost writes or as a
-    /// voter.
+    /// The replica does not belong on this node, but its group still needs it: to report lost writes, to hand over
+    /// writes, or as a voter.
     Retained,
     /// The replica does not belong on this node, and its data may be deleted.
     Elsewhere,
@@ -53,16 +56,28 @@ impl Node {
         if named && map.version().0 <= configuration.store_version().0 {
             return Belonging::Here;
         }
-        let Some(keyspace) = map.keyspace_of(group) else {
+        let Some(keyspace) = map.keyspace_of(group).map(|keyspace| keyspace.for_group(group)) else {
             return Belonging::Elsewhere;
         };
+        if keyspace.is_leaderless(group) {
+            let has_handed_over = self.leaderless(group).is_some_and(LeaderlessService::has_handed_over);
+            return match has_handed_over || known.data == DataId::ZERO {
+                true => Belonging::Elsewhere,
+                false => Belonging::Retained,
+            };
+        }
         let initial = keyspace.initial_mode();
         // A replica that missed a mode change may have lost writes to report: its group may have switched to `async`
         // just before the replica failed as primary.
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
         // This replica may not know yet that its group has changed to `raft` or `paxos`.
-        let is_voting = configuration.mode(initial).is_voting() || keyspace.target().mode.is_voting();
+        let modes = [
+            configuration.mode(initial),
+            keyspace.options.mode,
+            keyspace.target().mode,
+        ];
+        let is_voting = modes.iter().any(|mode| mode.is_voting());
         let is_voter = is_voting && configuration.has_member(Member::new(me, known.data));
         match must_report || is_voter {
             true => Belonging::Retained,

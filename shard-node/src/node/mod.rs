@@ -142,6 +142,12 @@ impl Node {
         self.context.io.bugs.plant(bug);
     }
 
+    /// Enables a deliberate bug in the cores of leaderless replicas. Call this before the first event.
+    #[cfg(feature = "planted-bugs")]
+    pub fn plant_in_leaderless(&mut self, bug: fulcrum_replication::leaderless::planted::Bug) {
+        self.context.io.bugs.leaderless.push(bug);
+    }
+
     /// Handles one event.
     pub fn handle(&mut self, now: Now, event: Event) {
         if self.fatal.is_some() {

@@ -27,7 +27,7 @@ impl Requests {
     }
 
     /// Removes a request that was answered, cancelled or expired. Returns the request's group.
-    pub(super) fn remove(&mut self, id: RequestId) -> Option<GroupId> {
+    pub(crate) fn remove(&mut self, id: RequestId) -> Option<GroupId> {
         let (group, deadline) = self.waiting.remove(&id)?;
         self.deadlines.remove(&(deadline, id));
         Some(group)

@@ -6,15 +6,19 @@
 //! - an older copy of the node's disk,
 //! - an unclean shutdown with `fsync` other than `always`,
 //! - a damaged log or state. The damaged data is deleted first, and the peers send it again.
+//!
+//! The same rules apply to a leaderless replica. It keeps the objects of an older copy or an unclean shutdown.
 
+use super::hosted::HostedReplica;
 use super::{Cores, NodeContext};
 use crate::bugs::Bug;
 use crate::event::Observation;
-use crate::kv::state_machine::StateMachine;
 use crate::kv::{KeyValueService, open_machine};
+use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
 use crate::storage::{GroupStore, OpenedGroup};
 use fulcrum_common::keyspace::Keyspace;
+use fulcrum_replication::leaderless::Start;
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
 use std::sync::Arc;
 
@@ -35,18 +39,11 @@ impl Opener<'_> {
         now: Now,
         group: GroupId,
         keyspace: Arc<Keyspace>,
-    ) -> Result<KeyValueService, ReplicaFault> {
-        let opened = GroupStore::open(&node.io.store, group).and_then(|opened| {
-            let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
-            Ok((opened, machine))
-        });
-        match opened.map_err(ReplicaFault::from) {
-            Ok((opened, machine)) => {
-                let data = self.data_id(node, group, &opened, &keyspace);
-                Ok(self.assemble(node, now, opened, machine, keyspace, data))
-            }
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let opened = GroupStore::open(&node.io.store, group).map_err(ReplicaFault::from);
+        match opened.and_then(|opened| self.assemble(node, now, opened, keyspace.clone())) {
             Err(ReplicaFault::Damaged(reason)) => self.rebuild(node, now, group, keyspace, reason),
-            Err(other) => Err(other),
+            other => other,
         }
     }
 
@@ -58,12 +55,10 @@ impl Opener<'_> {
         group: GroupId,
         keyspace: Arc<Keyspace>,
         reason: String,
-    ) -> Result<KeyValueService, ReplicaFault> {
+    ) -> Result<HostedReplica, ReplicaFault> {
         let opened = GroupStore::reset(&mut node.io.store, group)?;
-        let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
         node.observe(Observation::Rebuilding { group, reason });
-        let data = self.fresh();
-        Ok(self.assemble(node, now, opened, machine, keyspace, data))
+        self.assemble(node, now, opened, keyspace)
     }
 
     fn fresh(&mut self) -> DataId {
@@ -84,10 +79,13 @@ impl Opener<'_> {
         if (trusted && !self.reverted) || node.io.bugs.has(Bug::KeepDataId) {
             return known;
         }
-        // If the disk is an older copy, the core reports that later through its hard state, and the log then emits
-        // `NewData`. Do not emit it twice.
+        // If the disk is an older copy, an ordered core reports that later through its hard state, and the log then
+        // emits `NewData`. Do not emit it twice.
         if !self.reverted {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
+            node.observe(Observation::NewData { group, reason });
+        } else if keyspace.is_leaderless(group) {
+            let reason = "the disk is an older copy, so acknowledged writes may be missing";
             node.observe(Observation::NewData { group, reason });
         }
         self.fresh()
@@ -95,14 +93,23 @@ impl Opener<'_> {
 
     fn assemble(
         &mut self,
-        node: &NodeContext,
+        node: &mut NodeContext,
         now: Now,
         opened: OpenedGroup,
-        machine: StateMachine,
         keyspace: Arc<Keyspace>,
-        data: DataId,
-    ) -> KeyValueService {
-        let options = node.settings.options(opened.storage.group(), &keyspace);
+    ) -> Result<HostedReplica, ReplicaFault> {
+        let group = opened.storage.group();
+        if keyspace.is_leaderless(group) {
+            let start = Start {
+                data: self.data_id(node, group, &opened, &keyspace),
+                entropy: (self.entropy)(),
+            };
+            let service = LeaderlessService::open(node, now, opened, keyspace, start)?;
+            return Ok(HostedReplica::Leaderless(Box::new(service)));
+        }
+        let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;
+        let data = self.data_id(node, group, &opened, &keyspace);
+        let options = node.settings.options(group, &keyspace);
         let start = LogStart {
             boot: node.boot,
             data,
@@ -113,6 +120,7 @@ impl Opener<'_> {
             grace: keyspace.options.timing.grace,
         };
         let log = ReplicatedLog::open(opened, &start, now, |restored| (self.cores)(options, restored, now));
-        KeyValueService::new(keyspace, log, machine)
+        let service = KeyValueService::new(keyspace, log, machine);
+        Ok(HostedReplica::Ordered(Box::new(service)))
     }
 }

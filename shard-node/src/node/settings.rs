@@ -1,8 +1,8 @@
 //! Node settings, and the protocol core options derived from them and from the keyspace options.
 
 use fulcrum_common::keyspace::{CAMPAIGN_INTERVAL, Keyspace, RATE_DRIFT_PPM};
-use fulcrum_replication::{Options, SlowLimits};
-use fulcrum_types::{GroupId, NodeId};
+use fulcrum_replication::{Options, SlowLimits, leaderless};
+use fulcrum_types::{Conflicts, GroupId, NodeId};
 use std::time::Duration;
 
 /// Settings that do not change while a node runs.
@@ -51,6 +51,8 @@ pub struct NodeSettings {
     pub quiesce_after: Option<Duration>,
     /// All quiescent replicas resume at this interval. Their own heartbeats then synchronise replicated time.
     pub resume_every: Duration,
+    /// Timeouts and limits of leaderless replicas. The keyspace determines their other options.
+    pub leaderless: leaderless::Options,
 }
 
 impl NodeSettings {
@@ -78,6 +80,7 @@ impl NodeSettings {
             read_tries: 3,
             quiesce_after: Some(Duration::from_secs(1)),
             resume_every: Duration::from_secs(60),
+            leaderless: leaderless::Options::new(GroupId::ZERO, node, Conflicts::default(), 1),
         }
     }
 
@@ -99,6 +102,22 @@ impl NodeSettings {
             slow: self.slow_replicas,
             mode_change: keyspace.alteration.mode_change,
             ..Options::new(group, self.node, keyspace.initial_mode())
+        }
+    }
+
+    /// The options of the protocol core for a leaderless group of a keyspace.
+    #[must_use]
+    pub fn leaderless_options(&self, group: GroupId, keyspace: &Keyspace) -> leaderless::Options {
+        let choices = keyspace.options_of(group);
+        leaderless::Options {
+            group,
+            node: self.node,
+            conflicts: choices.conflicts,
+            replication_factor: choices.replication_factor as usize,
+            write_quorum: choices.write_quorum as usize,
+            read_quorum: choices.read_quorum as usize,
+            drift_ppm: RATE_DRIFT_PPM,
+            ..self.leaderless.clone()
         }
     }
 }

@@ -5,9 +5,12 @@ use super::hosted::HostedReplica;
 use crate::disk::DiskSpace;
 use crate::kv::KeyValueService;
 use crate::kv::state_machine::VersionBases;
-use crate::storage::{Certificate, StorageError, certificates};
+use crate::leaderless::LeaderlessService;
+use crate::storage::{Certificate, Space, StorageError, certificates};
+use bytes::Bytes;
 use fulcrum_common::failover_budget::FailoverPauses;
 use fulcrum_replication::Status;
+use fulcrum_replication::leaderless::{self, Object, Table};
 use fulcrum_types::{
     BootId, DataSize, GroupId, Index, KeyspaceId, MapVersion, Mode, Mono, NodeId, Now, Participant, Traffic,
     TransactionId, Verdict,
@@ -71,6 +74,8 @@ pub struct GroupStatus {
     pub traffic: Traffic,
     /// The group's transactions.
     pub transactions: TransactionsStatus,
+    /// Status of the core of a leaderless replica. `core` then summarises it.
+    pub leaderless: Option<leaderless::Status>,
 }
 
 /// Transaction statistics of a replica. All fields except `locked_keys` are known only on the primary.
@@ -206,6 +211,43 @@ impl Node {
             return Ok(None);
         };
         service.machine().verdict_on(&self.context.io.store, id)
+    }
+
+    /// The status of a leaderless replica's protocol core.
+    #[must_use]
+    pub fn leaderless_status(&self, group: GroupId, now: Now) -> Option<leaderless::Status> {
+        self.leaderless(group)?.status(now).leaderless
+    }
+
+    /// All objects of a leaderless replica, in key order. Intended for invariant checks.
+    pub fn objects(&self, group: GroupId) -> Result<Option<Vec<(Bytes, Object)>>, StorageError> {
+        let Some(service) = self.leaderless(group) else {
+            return Ok(None);
+        };
+        let damaged = || StorageError::Damaged {
+            space: Space::State,
+            reason: "cannot decode an object".into(),
+        };
+        let records = service.table(&self.context.io.store, Table::Objects)?.into_iter();
+        let objects = records.map(|(key, record)| Ok((key, Object::decode(&record).ok_or_else(damaged)?)));
+        objects.collect::<Result<_, _>>().map(Some)
+    }
+
+    /// How many objects a leaderless replica stores, and how many records its indexes have. Intended for invariant
+    /// checks.
+    pub fn leaderless_records(&self, group: GroupId) -> Result<Option<(usize, usize)>, StorageError> {
+        let Some(service) = self.leaderless(group) else {
+            return Ok(None);
+        };
+        let count = |table| Ok::<_, StorageError>(service.table(&self.context.io.store, table)?.len());
+        Ok(Some((
+            count(Table::Objects)?,
+            count(Table::Dots)? + count(Table::Tasks)?,
+        )))
+    }
+
+    pub(super) fn leaderless(&self, group: GroupId) -> Option<&LeaderlessService> {
+        self.replicas.get(&group)?.leaderless()
     }
 
     fn ordered(&self) -> impl Iterator<Item = &KeyValueService> {

@@ -1,13 +1,14 @@
 //! Converts requests of the public API to group requests, and responses back.
 
 use bytes::Bytes;
-use fulcrum_common::key::{bytes_of, validate_batch, validate_write};
+use fulcrum_common::key::{bytes_of, validate_batch};
 use fulcrum_common::routing::ReadConsistency;
-use fulcrum_common::wire::{types, v1};
+use fulcrum_common::wire::kv::{KeyValues, SingleKeyWrite};
+use fulcrum_common::wire::v1;
 use fulcrum_common::{ClusterMap, Keyspace};
 use fulcrum_types::{
-    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, Mutation, Operation, Query, RecordedOutcome,
-    RequestError, SessionToken, Versioned, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, Operation, Query, RecordedOutcome,
+    RequestError, SessionToken, WriteOp, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,32 +34,32 @@ impl Frame {
 
     /// Rejects a session token that names a cluster map newer than this node's. With the node's older map, the request
     /// could reach a group that no longer owns the key.
-    fn session(&self, token: Option<v1::SessionToken>) -> Result<Option<SessionToken>, RequestError> {
-        let token: Option<SessionToken> = token.map(Into::into);
-        match &token {
+    fn check_session(&self, token: Option<&SessionToken>) -> Result<(), RequestError> {
+        match token {
             Some(token) if token.map_version > self.map.version() => Err(RequestError::WrongGroup {
                 map_version: self.map.version(),
             }),
-            _ => Ok(token),
+            _ => Ok(()),
         }
     }
 
-    fn request(&self, keyspace: &Keyspace, group: GroupId, operation: Operation) -> GroupRequest {
+    fn request(&self, keyspace: &Keyspace, group: GroupId, operation: Operation) -> Result<GroupRequest, RequestError> {
+        keyspace.check_operation(group, &operation)?;
         let map_version = self.map.version();
-        GroupRequest {
+        Ok(GroupRequest {
             keyspace: keyspace.id,
             group,
             map_version,
             deadline: self.deadline,
             operation,
-        }
+        })
     }
 
     pub(super) fn get(&self, wire: v1::GetRequest) -> Result<GroupRequest, RequestError> {
         let keyspace = self.keyspace(&wire.keyspace)?;
         let consistency = self.consistency(keyspace, wire.options)?;
         let group = keyspace.group_of(&wire.key);
-        Ok(self.request(keyspace, group, consistency.request(group, Query::get(vec![wire.key]))))
+        self.request(keyspace, group, consistency.request(group, Query::get(vec![wire.key])))
     }
 
     fn consistency(
@@ -66,59 +67,23 @@ impl Frame {
         keyspace: &Keyspace,
         options: Option<v1::ReadOptions>,
     ) -> Result<ReadConsistency, RequestError> {
-        let options = options.unwrap_or_default();
-        let level = options.consistency.map(TryInto::try_into).transpose()?;
-        Ok(ReadConsistency {
-            level: level.unwrap_or(keyspace.options.default_level),
-            acceptable: options
-                .acceptable
-                .into_iter()
-                .map(TryInto::try_into)
-                .collect::<Result<_, _>>()?,
-            session: self.session(options.session)?,
-        })
+        let consistency = ReadConsistency::decode(keyspace, options)?;
+        self.check_session(consistency.session.as_ref())?;
+        Ok(consistency)
     }
 
-    pub(super) fn put(&self, wire: v1::PutRequest) -> Result<GroupRequest, RequestError> {
-        let mutation = types::mutation(wire.value, wire.ttl_ms, wire.expires_at_ms)?;
-        let op = WriteOp {
-            key: wire.key,
-            condition: types::condition(wire.condition),
-            mutation,
-        };
-        self.write(&wire.keyspace, op, wire.idempotency, wire.session)
-    }
-
-    pub(super) fn delete(&self, wire: v1::DeleteRequest) -> Result<GroupRequest, RequestError> {
-        let op = WriteOp {
-            key: wire.key,
-            condition: types::condition(wire.condition),
-            mutation: Mutation::Delete,
-        };
-        self.write(&wire.keyspace, op, wire.idempotency, wire.session)
-    }
-
-    fn write(
+    /// Converts a put, delete or increment.
+    pub(super) fn write(
         &self,
-        keyspace: &str,
-        op: WriteOp,
-        idempotency: Option<v1::IdempotencyKey>,
-        session: Option<v1::SessionToken>,
+        wire: impl TryInto<SingleKeyWrite, Error = RequestError>,
     ) -> Result<GroupRequest, RequestError> {
-        let keyspace = self.keyspace(keyspace)?;
-        let group = keyspace.group_of(&op.key);
-        let seen = seen(self.session(session)?.as_ref(), group);
-        validate_write(&op)?;
-        let idempotency = idempotency.map(TryInto::try_into).transpose()?;
-        Ok(self.request(
-            keyspace,
-            group,
-            Operation::Write(vec![WriteRequest {
-                idempotency,
-                seen,
-                ops: vec![op],
-            }]),
-        ))
+        let write = wire.try_into()?;
+        let keyspace = self.keyspace(&write.keyspace)?;
+        let group = keyspace.group_of(&write.op.key);
+        self.check_session(write.session.as_ref())?;
+        write.check(keyspace)?;
+        let (operation, _) = write.into_operation(group);
+        self.request(keyspace, group, operation)
     }
 
     pub(super) fn batch_get(&self, wire: v1::BatchGetRequest) -> Result<Vec<Part>, RequestError> {
@@ -126,16 +91,17 @@ impl Frame {
         validate_batch(wire.keys.len(), wire.keys.iter().map(Bytes::len).sum())?;
         let consistency = self.consistency(keyspace, wire.options)?;
         let parts = split(wire.keys, |key| keyspace.group_of(key));
-        let part = |(group, (at, keys))| Part {
-            at,
-            request: self.request(keyspace, group, consistency.request(group, Query::get(keys))),
+        let part = |(group, (at, keys))| {
+            let request = self.request(keyspace, group, consistency.request(group, Query::get(keys)))?;
+            Ok(Part { at, request })
         };
-        Ok(parts.into_iter().map(part).collect())
+        parts.into_iter().map(part).collect()
     }
 
     pub(super) fn batch_write(&self, wire: v1::BatchWriteRequest) -> Result<Vec<Part>, RequestError> {
         let keyspace = self.keyspace(&wire.keyspace)?;
-        let session = self.session(wire.session)?;
+        let session: Option<SessionToken> = wire.session.map(Into::into);
+        self.check_session(session.as_ref())?;
         let idempotency: Option<IdempotencyKey> = wire.idempotency.map(TryInto::try_into).transpose()?;
         let ops = wire
             .writes
@@ -143,33 +109,33 @@ impl Frame {
             .map(TryInto::try_into)
             .collect::<Result<Vec<WriteOp>, _>>()?;
         validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
+        keyspace.check_batch(&ops, wire.write_quorum, wire.ordered_only)?;
         let parts = split(ops, |op| keyspace.group_of(&op.key));
         let part = |(group, (at, ops))| {
             let operation = Operation::Write(vec![WriteRequest {
                 idempotency,
                 seen: seen(session.as_ref(), group),
                 ops,
+                quorum: wire.write_quorum,
             }]);
-            Part {
-                at,
-                request: self.request(keyspace, group, operation),
-            }
+            let request = self.request(keyspace, group, operation)?;
+            Ok(Part { at, request })
         };
-        Ok(parts.into_iter().map(part).collect())
+        parts.into_iter().map(part).collect()
     }
 
     pub(super) fn outcome(&self, wire: v1::GetOutcomeRequest) -> Result<GroupRequest, RequestError> {
         let keyspace = self.keyspace(&wire.keyspace)?;
         let reason = "idempotency is missing; set it to the write's idempotency key".to_owned();
         let key = wire.idempotency.ok_or(RequestError::Invalid { reason })?;
-        Ok(self.request(
+        self.request(
             keyspace,
             keyspace.group_of(&wire.key),
             Operation::Outcome {
                 key: key.try_into()?,
                 slot: keyspace.slot_of(&wire.key),
             },
-        ))
+        )
     }
 }
 
@@ -203,20 +169,18 @@ fn mismatch() -> RequestError {
 }
 
 pub(super) fn get_response(answered: Answered) -> Result<v1::GetResponse, RequestError> {
-    let Answer::Values(mut values) = answered.answer else {
-        return Err(mismatch());
+    let found = match answered.answer {
+        Answer::Values(mut values) => KeyValues::from(values.pop().flatten()),
+        Answer::Objects(mut objects) => objects.pop().unwrap_or_default().into(),
+        _ => return Err(mismatch()),
     };
-    let value = values.pop().flatten().map(Into::into);
-    Ok(v1::GetResponse {
-        value,
-        receipt: Some(answered.receipt.into()),
-    })
+    Ok(found.into_response(Some(answered.receipt.into())))
 }
 
 pub(super) fn write_response(answered: Answered) -> Result<v1::WriteResponse, RequestError> {
     let outcome = answered.answer.written().and_then(<[_]>::last).ok_or_else(mismatch)?;
     Ok(v1::WriteResponse {
-        outcome: Some(outcome.clone().into()),
+        outcome: Some(outcome.clone().into_result()?.into()),
         receipt: Some(answered.receipt.into()),
     })
 }
@@ -243,27 +207,16 @@ pub(super) type PartAnswer<Item> = Result<(Vec<Item>, v1::Receipt), RequestError
 
 /// Converts the values of one part of a batch, with its receipt.
 pub(super) fn values(answered: Answered) -> PartAnswer<v1::batch_get_response::Item> {
-    use v1::batch_get_response::{Item, Missing, item};
-    let Answer::Values(values) = answered.answer else {
-        return Err(mismatch());
-    };
-    let item = |value: Option<Versioned>| Item {
-        result: Some(match value {
-            Some(value) => item::Result::Value(value.into()),
-            None => item::Result::Missing(Missing {}),
-        }),
-    };
-    Ok((values.into_iter().map(item).collect(), answered.receipt.into()))
+    let values = KeyValues::of_answer(answered.answer).map_err(|_| mismatch())?;
+    let items = values.into_iter().map(KeyValues::into_item);
+    Ok((items.collect(), answered.receipt.into()))
 }
 
 /// Converts the outcomes of one part of a batch, with its receipt.
 pub(super) fn outcomes(answered: Answered) -> PartAnswer<v1::batch_write_response::Item> {
-    use v1::batch_write_response::{Item, item};
     let outcomes = answered.answer.written().ok_or_else(mismatch)?;
-    let item = |outcome: &WriteOutcome| Item {
-        result: Some(item::Result::Outcome(outcome.clone().into())),
-    };
-    Ok((outcomes.iter().map(item).collect(), answered.receipt.into()))
+    let items = outcomes.iter().cloned().map(Into::into).collect();
+    Ok((items, answered.receipt.into()))
 }
 
 #[cfg(test)]
@@ -318,7 +271,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            frame(&map).delete(wire),
+            frame(&map).write(wire),
             Err(RequestError::WrongGroup {
                 map_version: MapVersion(5)
             })

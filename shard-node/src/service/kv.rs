@@ -50,12 +50,11 @@ impl KvService {
 
     /// Sends the parts of a batch to their groups concurrently. Stores each result at its item's position in the batch.
     /// If a group returns an error, all its items get that error.
-    async fn call_parts<Item: Clone + Default>(
+    async fn call_parts<Item: Clone + Default + for<'a> From<&'a RequestError>>(
         &self,
         parts: Vec<Part>,
         trace: Option<TraceContext>,
         answer: fn(Answered) -> PartAnswer<Item>,
-        refused: fn(v1::Error) -> Item,
     ) -> (Vec<Item>, Vec<v1::Receipt>) {
         let total = parts.iter().map(|part| part.at.len()).sum();
         let mut items = vec![Item::default(); total];
@@ -73,9 +72,8 @@ impl KvService {
                     }
                 }
                 Err(error) => {
-                    let error = error_to_wire(&error);
                     for at in at {
-                        items[at] = refused(error.clone());
+                        items[at] = Item::from(&error);
                     }
                 }
             }
@@ -145,12 +143,13 @@ impl ServiceContext {
         let checked = op.op.as_ref().map_or(Ok(()), |op| op.check(caller));
         let (kind, asked) = match op.op {
             Some(Op::Get(get)) => (ResponseKind::Get, frame.get(get)),
-            Some(Op::Put(put)) => (ResponseKind::Write, frame.put(put)),
-            Some(Op::Delete(delete)) => (ResponseKind::Write, frame.delete(delete)),
+            Some(Op::Put(put)) => (ResponseKind::Write, frame.write(put)),
+            Some(Op::Delete(delete)) => (ResponseKind::Write, frame.write(delete)),
+            Some(Op::Increment(increment)) => (ResponseKind::Write, frame.write(increment)),
             None => (
                 ResponseKind::Get,
                 Err(RequestError::Invalid {
-                    reason: "op is missing; set it to get, put or delete".to_owned(),
+                    reason: "op is missing; set it to get, put, delete or increment".to_owned(),
                 }),
             ),
         };
@@ -188,11 +187,15 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, Frame::put, convert::write_response).await
+        self.call(request, Frame::write, convert::write_response).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        self.call(request, Frame::delete, convert::write_response).await
+        self.call(request, Frame::write, convert::write_response).await
+    }
+
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.call(request, Frame::write, convert::write_response).await
     }
 
     async fn get_outcome(
@@ -203,7 +206,6 @@ impl v1::kv_server::Kv for KvService {
     }
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        use v1::batch_get_response::{Item, item};
         let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
         let frame = Frame {
             map: self.context.map(),
@@ -212,10 +214,7 @@ impl v1::kv_server::Kv for KvService {
         let parts = frame
             .batch_get(permitted(request)?)
             .map_err(|error| error_to_status(&error))?;
-        let refused = |error| Item {
-            result: Some(item::Result::Error(error)),
-        };
-        let (items, receipts) = self.call_parts(parts, trace, convert::values, refused).await;
+        let (items, receipts) = self.call_parts(parts, trace, convert::values).await;
         let mut response = v1::BatchGetResponse { items, receipts };
         limit_size(&mut response);
         Ok(Response::new(response))
@@ -225,7 +224,6 @@ impl v1::kv_server::Kv for KvService {
         &self,
         request: Request<v1::BatchWriteRequest>,
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        use v1::batch_write_response::{Item, item};
         let (deadline, trace) = (self.context.deadline(&request), asked_by(&request));
         let frame = Frame {
             map: self.context.map(),
@@ -234,10 +232,7 @@ impl v1::kv_server::Kv for KvService {
         let parts = frame
             .batch_write(permitted(request)?)
             .map_err(|error| error_to_status(&error))?;
-        let refused = |error| Item {
-            result: Some(item::Result::Error(error)),
-        };
-        let (items, receipts) = self.call_parts(parts, trace, convert::outcomes, refused).await;
+        let (items, receipts) = self.call_parts(parts, trace, convert::outcomes).await;
         Ok(Response::new(v1::BatchWriteResponse { items, receipts }))
     }
 

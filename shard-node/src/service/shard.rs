@@ -14,6 +14,7 @@ use crate::node::{GroupStatus, NodeStatus};
 use crate::slot_moves::ScaleProgress;
 use fulcrum_common::wire::batch::{About, RequestBatch};
 use fulcrum_common::wire::internal;
+use fulcrum_common::wire::kv::KeyValues;
 use fulcrum_common::wire::shard::{operation_errors, request_from_wire, response_to_wire};
 use fulcrum_common::wire::status::error_to_status;
 use fulcrum_common::wire::trace;
@@ -224,13 +225,22 @@ impl Outbox<internal::Response> {
                 self.fill(|batch| batch.push_passthrough_many(id, &values, receipt, &about, Vec::new()));
             }
             Answer::Written(results) if results.len() != 1 => {
+                let only = |mut outcomes: Vec<WriteOutcome>| outcomes.pop().map(WriteOutcome::into_result).transpose();
+                let results: Vec<_> = results.into_iter().map(|result| result.and_then(only)).collect();
                 let errors = operation_errors(&results);
-                let outcome = |result: Result<Vec<WriteOutcome>, RequestError>| result.ok()?.pop().map(Into::into);
+                let outcome = |result: Result<Option<WriteOutcome>, RequestError>| result.ok()?.map(Into::into);
                 let outcomes: Vec<Option<v1::WriteOutcome>> = results.into_iter().map(outcome).collect();
                 let receipt = answered.receipt.into();
                 self.fill(|batch| batch.push_passthrough_many(id, &outcomes, receipt, &about, errors));
             }
-            Answer::Values(_) => {
+            Answer::Objects(objects) if objects.len() != 1 => {
+                let responses = objects
+                    .into_iter()
+                    .map(|object| KeyValues::from(object).into_response(None));
+                let (responses, receipt) = (responses.collect::<Vec<_>>(), answered.receipt.into());
+                self.fill(|batch| batch.push_passthrough_objects(id, &responses, receipt, &about));
+            }
+            Answer::Values(_) | Answer::Objects(_) => {
                 let message = convert::get_response(answered)?;
                 self.fill(|batch| batch.push_passthrough(id, &message, &about));
             }

@@ -225,6 +225,7 @@ mod tests {
                 to: fulcrum_types::Mode::Paxos,
             }),
             left_async_in: Epoch(3),
+            leaving_votes: true,
             ..state.configuration
         };
         HardState {

@@ -46,10 +46,18 @@ pub enum StateKind {
     Touched = 11,
     /// Transaction -> its marker from a group whose slots this group has imported.
     ImportedMarker = 12,
+    /// In `leaderless`: key -> its values and their causal context.
+    Object = 13,
+    /// In `leaderless`: the writes that the replica has seen.
+    Clock = 14,
+    /// In `leaderless`: index of the writes that some replica may lack.
+    Dot = 15,
+    /// In `leaderless`: keys that wait for garbage collection or expiry.
+    Task = 16,
 }
 
 impl StateKind {
-    /// All kinds, in order.
+    /// All kinds of an ordered group, in order.
     pub const ALL: [StateKind; 12] = [
         StateKind::Applied,
         StateKind::Value,
@@ -65,7 +73,7 @@ impl StateKind {
         StateKind::ImportedMarker,
     ];
 
-    /// Returns the kind with this tag.
+    /// Returns the kind of an ordered group with this tag.
     #[must_use]
     pub fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == tag)

@@ -14,7 +14,7 @@
 //! deleted before that write never reach the disk. Examples are old values of hot keys and the outcomes of finished
 //! requests. The store writes the state when the state exceeds a size limit, or together with a change that depends on
 //! it, such as a log compaction. Only the applied index is written at once, because the log does not show which entries
-//! are committed.
+//! are committed. A leaderless group has no log, so it has its state written with each batch ([`Store::anchor`]).
 //!
 //! **Spaces.** All groups share four ordered maps, so the number of maps does not depend on the number of groups.
 //! [`GroupStore`] is one group's view of them.

@@ -36,6 +36,8 @@ const VOTE: u8 = 12;
 const FETCH: u8 = 13;
 const FETCHED: u8 = 14;
 const NODE_HEARTBEAT: u8 = 15;
+const LEADERLESS: u8 = 16;
+const MOVE_PROBE: u8 = 17;
 
 /// Converts a message to its wire format.
 #[must_use]
@@ -78,6 +80,7 @@ fn size_hint(body: &Body) -> usize {
             64 + entries.iter().map(Entry::size).sum::<usize>()
         }
         Body::Snapshot { chunk, .. } => 64 + chunk.data.len(),
+        Body::Leaderless(message) => 64 + message.len(),
         _ => 64,
     }
 }
@@ -190,6 +193,14 @@ fn put_body(to: &mut BytesMut, body: &Body) {
             to.put_u8(NODE_HEARTBEAT);
             put_node_heartbeat(to, heartbeat);
         }
+        Body::MoveProbe(probe) => {
+            to.put_u8(MOVE_PROBE);
+            put_bytes(to, probe);
+        }
+        Body::Leaderless(message) => {
+            to.put_u8(LEADERLESS);
+            put_bytes(to, message);
+        }
     }
 }
 
@@ -265,6 +276,8 @@ fn body_from_bytes(bytes: Bytes) -> Result<Body, Malformed> {
             given_up_at: Mono(from.varint("take_over.given_up_at")?),
         },
         NODE_HEARTBEAT => Body::NodeHeartbeat(from.read("node_heartbeat", get_node_heartbeat)?),
+        MOVE_PROBE => Body::MoveProbe(from.read("move_probe", Decoder::bytes)?),
+        LEADERLESS => Body::Leaderless(from.read("leaderless", Decoder::bytes)?),
         other => return Err(Malformed(format!("peer message has the unknown tag {other}"))),
     };
     from.end()?;

@@ -98,7 +98,7 @@ async fn a_batch_is_answered_item_by_item() {
         match item.result.as_ref().unwrap() {
             v1::batch_get_response::item::Result::Value(value) => assert_eq!(value.value, format!("v{i}").as_bytes()),
             v1::batch_get_response::item::Result::Missing(_) => assert_eq!(i, 40),
-            v1::batch_get_response::item::Result::Error(error) => panic!("{error:?}"),
+            other => panic!("{other:?}"),
         }
     }
 }

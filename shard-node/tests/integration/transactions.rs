@@ -58,6 +58,7 @@ impl GroupClient for Committed {
             map_version: MapVersion(1),
             rounds: 1,
             elapsed: Duration::ZERO,
+            quorum: None,
         };
         let answer = Answer::Transaction(answer);
         Ok(Answered { answer, receipt })

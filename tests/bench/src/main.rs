@@ -7,6 +7,8 @@
 //!
 //! The scenarios `scale` and `copy` ([`cluster::scale`]) move slots between the groups of real processes.
 //!
+//! The scenarios [`cluster::leaderless`] and [`cluster::repair`] measure the mode `leaderless` on real processes.
+//!
 //! Each other scenario runs a whole cluster inside one process, over loopback and with real fsyncs. Its baseline is a
 //! bare tonic echo or a slower way to send the same requests. `docs/decisions/2026-11-23-speed-bars.md` explains the
 //! required ratios.
@@ -30,6 +32,8 @@ mod txn;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use cluster::leaderless::{self, LEADERLESS};
+use cluster::repair::{self, REPAIR};
 use cluster::scale::{self, COPY, SCALE};
 use fulcrum_client::Mode;
 use report::Row;
@@ -47,12 +51,13 @@ struct Options {
     /// Scenario to run. The default, `cluster`, compares real processes with etcd, Redis and PostgreSQL. It stores its
     /// data in TMPDIR. `in-process` runs get, put, txn, million, failover and modes, which have requirements. Repeat
     /// the flag to select some of these, or traces. `scale` changes the number of groups under load, and `copy`
-    /// measures a move between idle groups; both use real processes.
+    /// measures a move between idle groups. `leaderless` compares that mode with `async` and `raft`, and `repair`
+    /// measures its repair of 1,000 differences. These four use real processes.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
-    /// Number of rounds. The medians of all rounds are reported.
+    /// Number of rounds. The medians of all rounds are reported. The scenario `leaderless` has a default of 3.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(default_value_if("short", "true", "1"))]
+    #[arg(default_value_if("short", "true", "1"), default_value_if("only", LEADERLESS, "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
@@ -127,17 +132,23 @@ fn main() -> Result<ExitCode> {
         let code = print(&verdict.rows, &options)?;
         return Ok(if verdict.is_correct { code } else { ExitCode::FAILURE });
     }
+    if options.only == [LEADERLESS] {
+        return print(&leaderless::run(options.plan(), &options.cluster)?, &options);
+    }
+    if options.only == [REPAIR] {
+        return print(&repair::run(options.plan(), &options.cluster)?, &options);
+    }
     let mut names: Vec<&str> = Vec::new();
     for name in options.only.iter().map(String::as_str) {
         match name {
-            CLUSTER | SCALE | COPY => {
+            CLUSTER | SCALE | COPY | LEADERLESS | REPAIR => {
                 bail!("cannot combine the scenario {name} with other scenarios; run it separately")
             }
             IN_PROCESS => names.extend(SCENARIOS),
             _ if name == IF_NAMED || SCENARIOS.contains(&name) => names.push(name),
             _ => bail!(
-                "unknown scenario '{name}'; available scenarios: {CLUSTER}, {SCALE}, {COPY}, {IN_PROCESS}, {}, \
-                 {IF_NAMED}",
+                "unknown scenario '{name}'; available scenarios: {CLUSTER}, {SCALE}, {COPY}, {LEADERLESS}, {REPAIR}, \
+                 {IN_PROCESS}, {}, {IF_NAMED}",
                 SCENARIOS.join(", ")
             ),
         }
@@ -220,5 +231,6 @@ mod tests {
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
+        assert_eq!(size("bench --only leaderless"), (1_000_000, 3));
     }
 }

@@ -52,6 +52,20 @@ pub(crate) async fn phases(router: SocketAddr) -> Result<Vec<(&'static str, f64)
     ["prepare", "decide", "resolve"].into_iter().map(mean).collect()
 }
 
+/// Returns the sum of all series of a metric with labels. Fails if the metric has no series.
+pub(crate) async fn total(address: SocketAddr, name: &str) -> Result<f64> {
+    sum_of_series(&scrape(address).await?, name)
+}
+
+fn sum_of_series(text: &str, name: &str) -> Result<f64> {
+    let series = text
+        .lines()
+        .filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
+    let values = series.filter_map(|series| series.rsplit_once(' ')?.1.parse::<f64>().ok());
+    let sum = values.reduce(|sum, value| sum + value);
+    sum.with_context(|| format!("metric {name} not found"))
+}
+
 async fn scrape(address: SocketAddr) -> Result<String> {
     let mut socket = TcpStream::connect(address).await?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -69,12 +83,15 @@ fn sample(text: &str, name: &str) -> Result<f64> {
 
 #[cfg(test)]
 mod tests {
-    use super::sample;
+    use super::{sample, sum_of_series};
 
     #[test]
     fn samples_are_found_by_their_complete_name() {
         let text = "# HELP a_count x\na_count_more 1\na_count 17\n";
         assert_eq!(sample(text, "a_count").unwrap(), 17.0);
         assert!(sample(text, "b").is_err());
+        let text = "a{peer=\"n1\"} 2\na_more{peer=\"n1\"} 1\na{peer=\"n2\"} 3\n";
+        assert_eq!(sum_of_series(text, "a").unwrap(), 5.0);
+        assert!(sum_of_series(text, "b").is_err());
     }
 }

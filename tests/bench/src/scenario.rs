@@ -45,17 +45,26 @@ pub(crate) fn value() -> Bytes {
 
 /// Creates a keyspace with fsync `always`, and waits until all its groups serve requests.
 pub(crate) async fn keyspace(client: &Client, name: &str, mode: Mode, replicas: u32, groups: u32) -> Result<Keyspace> {
-    let spec = KeyspaceSpec {
+    keyspace_with(client, name, spec(mode, replicas, groups)).await
+}
+
+pub(crate) fn spec(mode: Mode, replicas: u32, groups: u32) -> KeyspaceSpec {
+    KeyspaceSpec {
         mode: Some(mode.name().to_owned()),
         replication_factor: Some(replicas),
         groups: Some(groups),
         ..KeyspaceSpec::default()
-    };
+    }
+}
+
+/// Like [`keyspace`], with any options.
+pub(crate) async fn keyspace_with(client: &Client, name: &str, spec: KeyspaceSpec) -> Result<Keyspace> {
     client.admin().create_keyspace(name, spec).await?;
     let until = Instant::now() + READY_WITHIN;
     loop {
         let status = client.admin().status(Some(name)).await?;
-        let all_in_sync = |group: &fulcrum_client::GroupStatus| group.ready && group.in_sync.len() == replicas as usize;
+        let all_in_sync =
+            |group: &fulcrum_client::GroupStatus| group.ready && group.in_sync.len() == group.replicas.len();
         if !status.groups.is_empty() && status.groups.iter().all(all_in_sync) {
             return Ok(client.keyspace(name));
         }

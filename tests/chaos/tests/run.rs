@@ -1,23 +1,37 @@
-//! Runs the tool once with a small cluster. The run must pass and leave nothing behind.
+//! Tests with small clusters of real processes: one run of the tool, and a partition of a `leaderless` keyspace.
 
+use fulcrum_chaos::backend::process::{self, Links};
+use fulcrum_chaos::backend::{Link, Member, Setup};
+use fulcrum_chaos::cluster::Cluster;
+use fulcrum_chaos::load::setup::spec;
 use fulcrum_chaos::report::Series;
-use std::path::Path;
+use fulcrum_client::{Client, Config, Keyspace, KeyspaceSpec, Level, Mode, NodeId, SiblingsResult};
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
+
+const CHAOS: &str = env!("CARGO_BIN_EXE_fulcrum-chaos");
+/// The limit is long because test machines can be overloaded.
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// The directory with the programs of the services.
+fn programs() -> PathBuf {
+    let programs = Path::new(CHAOS).with_file_name("examples");
+    assert!(
+        programs.join("fulcrum-shard-node").exists(),
+        "{} is missing; build it with `cargo test -p fulcrum-chaos`, without `--test`",
+        programs.display()
+    );
+    programs
+}
 
 #[test]
 fn after_the_crash_of_a_primary_all_guarantees_hold() {
     let Some(etcd) = fulcrum_metadata_etcd::testing::program() else {
         return;
     };
-    let chaos = Path::new(env!("CARGO_BIN_EXE_fulcrum-chaos"));
-    let programs = chaos.parent().unwrap().join("examples");
-    assert!(
-        programs.join("fulcrum-shard-node").exists(),
-        "{} is missing; build it with `cargo test -p fulcrum-chaos`, without `--test`",
-        programs.display()
-    );
     let folder = tempfile::tempdir().unwrap();
-    let output = Command::new(chaos)
+    let output = Command::new(CHAOS)
         .args([
             "--scenario",
             "kill-primary",
@@ -29,7 +43,7 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
             "3",
         ])
         .arg("--programs")
-        .arg(&programs)
+        .arg(programs())
         .arg("--etcd")
         .arg(etcd)
         .arg("--output")
@@ -57,4 +71,87 @@ fn after_the_crash_of_a_primary_all_guarantees_hold() {
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .collect();
     assert!(!left.iter().any(|name| name.starts_with("cluster-")), "{left:?}");
+}
+
+#[tokio::test]
+async fn both_sides_of_a_partition_take_writes_and_a_merge_replaces_their_siblings() {
+    let Some(etcd) = fulcrum_metadata_etcd::testing::program() else {
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let mut cluster = cluster_with_carts(etcd, folder.path()).await;
+    let mut sides = Vec::new();
+    for router in cluster.backend.routers() {
+        let client = Client::connect(Config::new(router).deadline(WITHIN)).await.unwrap();
+        sides.push(client.keyspace("carts").at(Level::Eventual));
+    }
+    let (minority, majority) = (&sides[0], &sides[1]);
+    majority.put("cart", "empty").quorum(3).await.unwrap();
+    let seen = until_values(minority, 1, &["empty"]).await;
+
+    let small_side = [Member::Router(1), Member::Node(NodeId(1))];
+    let members = cluster.backend.members();
+    let links = members
+        .iter()
+        .flat_map(|from| members.iter().map(|to| Link { from: *from, to: *to }));
+    let cut: Vec<Link> = links
+        .filter(|link| small_side.contains(&link.from) != small_side.contains(&link.to))
+        .collect();
+    cluster.backend.partition_all(&cut).await.unwrap();
+    let (milk, eggs) = tokio::join!(
+        minority.put("cart", "milk").replacing(&seen).send(),
+        majority.put("cart", "eggs").replacing(&seen).quorum(2).send()
+    );
+    assert_eq!(milk.unwrap().receipt.acknowledged_by, [NodeId(1)]);
+    assert!(!eggs.unwrap().receipt.acknowledged_by.contains(&NodeId(1)));
+    until_values(minority, 1, &["milk"]).await;
+    until_values(majority, 2, &["eggs"]).await;
+
+    cluster.backend.mend_all(&cut).await.unwrap();
+    // These reads ask one replica each, so they repair nothing.
+    until_values(minority, 1, &["eggs", "milk"]).await;
+    until_values(majority, 1, &["eggs", "milk"]).await;
+    let both = until_values(majority, 3, &["eggs", "milk"]).await;
+    majority.put("cart", "eggs and milk").replacing(&both).await.unwrap();
+    until_values(minority, 3, &["eggs and milk"]).await;
+    cluster.backend.end().await.unwrap();
+}
+
+/// Starts 3 nodes and 2 routers, and creates the `leaderless` keyspace `carts` with quorums of 1.
+async fn cluster_with_carts(etcd: PathBuf, folder: &Path) -> Cluster {
+    let setup = process::Setup {
+        links: Links::Proxies,
+        nodes: 3,
+        routers: 2,
+        programs: programs(),
+        etcd,
+        small_disks: false,
+    };
+    let cluster = Cluster::start(Setup::Process(setup), folder).await.unwrap();
+    let carts = KeyspaceSpec {
+        write_quorum: Some(1),
+        read_quorum: Some(1),
+        ..spec(Mode::Leaderless, 1, 3)
+    };
+    cluster.client.admin().create_keyspace("carts", carts).await.unwrap();
+    cluster.until_whole(&["carts".to_owned()], false, WITHIN).await.unwrap();
+    cluster
+}
+
+/// Reads the key `cart` from `quorum` replicas until it has exactly the `expected` values, which are sorted.
+async fn until_values(carts: &Keyspace, quorum: u32, expected: &[&str]) -> SiblingsResult {
+    let until = tokio::time::Instant::now() + WITHIN;
+    loop {
+        let read = carts.get("cart").quorum(quorum).siblings().await.unwrap();
+        let mut values: Vec<_> = read.values.iter().map(|sibling| sibling.value.clone()).collect();
+        values.sort();
+        if values == expected {
+            return read;
+        }
+        assert!(
+            tokio::time::Instant::now() < until,
+            "{values:?} instead of {expected:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }

@@ -109,3 +109,8 @@ def raft(admin):
 @pytest.fixture(scope="session")
 def asynchronous(admin):
     return keyspace(admin, "python-async", mode="async", groups=3)
+
+
+@pytest.fixture(scope="session")
+def leaderless(admin):
+    return keyspace(admin, "python-leaderless", mode="leaderless", groups=2)

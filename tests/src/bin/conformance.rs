@@ -3,18 +3,19 @@
 
 use clap::{Parser, ValueEnum};
 use fulcrum_tests::conformance::properties::{Cell, MODES, check};
-use fulcrum_tests::conformance::scenarios::{self, Scenario};
+use fulcrum_tests::conformance::scenarios;
 use fulcrum_tests::conformance::{matrix, properties};
 use fulcrum_tests::sim::run::quiet_panics;
 use fulcrum_types::Mode;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 /// Checks what each replication mode promises, and shows what it does not promise.
 #[derive(Parser)]
 #[command(name = "conformance")]
 struct Arguments {
-    /// Check only this mode: async, sync, raft or paxos
+    /// Check only this mode: async, sync, raft, paxos or leaderless
     #[arg(long)]
     mode: Option<Mode>,
     /// Number of seeds for each property that a mode promises
@@ -44,16 +45,28 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let passed = match &arguments.scenario {
         None => print_matrix(&arguments),
-        Some(id) => match scenarios::find(id) {
-            Some(scenario) => print_scenario(scenario, &arguments),
-            None => {
-                let ids: Vec<&str> = scenarios::ALL.iter().map(|scenario| scenario.id).collect();
-                eprintln!("error: no scenario '{id}'; use one of {}", ids.join(", "));
+        Some(id) => {
+            let all = modes(&arguments).flat_map(scenarios::of);
+            let ids: BTreeSet<&str> = all.map(|scenario| scenario.id).collect();
+            if !ids.contains(id.as_str()) {
+                eprintln!(
+                    "error: no scenario '{id}'; use one of {}",
+                    Vec::from_iter(ids).join(", ")
+                );
                 return ExitCode::from(2);
             }
-        },
+            print_scenario(id, &arguments)
+        }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns the modes that the arguments select.
+fn modes(arguments: &Arguments) -> impl Iterator<Item = Mode> {
+    let only = arguments.mode;
+    MODES
+        .into_iter()
+        .filter(move |mode| only.is_none_or(|only| only == *mode))
 }
 
 /// Prints the matrix. Returns `true` if no check failed.
@@ -61,14 +74,11 @@ fn print_matrix(arguments: &Arguments) -> bool {
     quiet_panics();
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = arguments.threads.unwrap_or(processors);
-    let modes = MODES
-        .into_iter()
-        .filter(|mode| arguments.mode.is_none_or(|only| only == *mode));
     let column = |mode| {
         eprintln!("checking {mode} with {} seeds for each property", arguments.seeds);
         (mode, check(mode, arguments.seeds, threads))
     };
-    let columns: Vec<(Mode, Vec<Cell>)> = modes.map(column).collect();
+    let columns: Vec<(Mode, Vec<Cell>)> = modes(arguments).map(column).collect();
     let cells = || columns.iter().flat_map(|(_, cells)| cells);
     let failed = cells().filter(|cell| matches!(cell, Cell::Failed { .. })).count();
     match arguments.output {
@@ -83,24 +93,21 @@ fn print_matrix(arguments: &Arguments) -> bool {
 
 /// Runs and prints a scenario. Returns `true` if it ran to its end and showed its anomaly in exactly the expected
 /// modes.
-fn print_scenario(scenario: &Scenario, arguments: &Arguments) -> bool {
-    let modes: Vec<Mode> = match arguments.mode {
-        Some(mode) => vec![mode],
-        None => MODES.into_iter().filter(|mode| must_show(scenario, *mode)).collect(),
-    };
+fn print_scenario(id: &str, arguments: &Arguments) -> bool {
+    let is_shown = modes(arguments).any(|mode| must_show(id, mode));
+    let modes = modes(arguments).filter(|mode| !is_shown || must_show(id, *mode));
     let seed = arguments.seed.unwrap_or(1);
     let mut passed = true;
-    for mode in modes {
+    for (mode, scenario) in modes.filter_map(|mode| Some((mode, scenarios::find(id, mode)?))) {
         let played = scenario.play(mode, seed);
         let shown = matches!(played.outcome, Ok(Some(_)));
-        passed &= played.outcome.is_ok() && shown == must_show(scenario, mode);
+        passed &= played.outcome.is_ok() && shown == must_show(id, mode);
         let result = match &played.outcome {
             Ok(Some(anomaly)) => json!({ "anomaly": anomaly.what, "reported_by": anomaly.reported_by }),
             Ok(None) => json!({ "anomaly": null }),
             Err(reason) => json!({ "error": reason }),
         };
         if arguments.output == OutputFormat::Json {
-            let id = scenario.id;
             let line = json!({ "scenario": id, "mode": mode.name(), "lines": played.lines, "result": result });
             println!("{line}");
             continue;
@@ -121,9 +128,11 @@ fn print_scenario(scenario: &Scenario, arguments: &Arguments) -> bool {
 }
 
 /// Returns whether a mode must show the anomaly of a scenario.
-fn must_show(scenario: &Scenario, mode: Mode) -> bool {
-    let mut properties = properties::PROPERTIES.iter();
-    properties.any(|property| property.scenario_in(mode) == Some(scenario.id))
+fn must_show(id: &str, mode: Mode) -> bool {
+    properties::PROPERTIES.iter().any(|property| {
+        let exception = property.exception_in(mode).map(|(_, scenario)| scenario);
+        property.scenario_in(mode).or(exception) == Some(id)
+    })
 }
 
 fn print_wrapped(name: &str, fact: &str) {

@@ -45,27 +45,27 @@ fn main() -> ExitCode {
         .into_iter()
         .filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name().contains(part)));
     let (mut killed, mut survived, mut hidden) = (0, 0, 0);
-    println!("{:<34} {:<34} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
+    println!("{:<36} {:<38} {:>6} {:>8}", "planted bug", "found by", "seeds", "seed");
     for bug in bugs {
         if let (true, Some(why)) = (arguments.quick, bug.hidden_by()) {
             hidden += 1;
-            println!("{:<34} found only by other tests: {why}", bug.name());
+            println!("{:<36} found only by other tests: {why}", bug.name());
             continue;
         }
         match hunt(bug, &arguments, threads.unwrap_or(2)) {
             (Some(report), tried) => {
                 killed += 1;
                 let by = report.failure.map_or("", |f| f.property);
-                println!("{:<34} {by:<34} {tried:>6} {:>8}", bug.name(), report.seed);
+                println!("{:<36} {by:<38} {tried:>6} {:>8}", bug.name(), report.seed);
             }
             (None, tried) if bug.hidden_by().is_some() => {
                 hidden += 1;
                 let why = bug.hidden_by().unwrap_or_default();
-                println!("{:<34} found only by other tests ({tried} seeds): {why}", bug.name());
+                println!("{:<36} found only by other tests ({tried} seeds): {why}", bug.name());
             }
             (None, tried) => {
                 survived += 1;
-                println!("{:<34} {:<34} {tried:>6} {:>8}", bug.name(), "NOT FOUND", "-");
+                println!("{:<36} {:<38} {tried:>6} {:>8}", bug.name(), "NOT FOUND", "-");
             }
         }
     }

@@ -25,8 +25,8 @@ struct Arguments {
     /// Print the plan and the trace
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Run only keyspaces in this mode: `sync`, `async`, `raft` or `paxos`. With --transactions and `raft` or `paxos`,
-    /// a run can also have a keyspace in another mode
+    /// Run only keyspaces in this mode: `sync`, `async`, `raft`, `paxos` or `leaderless`. With --transactions and
+    /// `raft` or `paxos`, a run can also have a keyspace in another mode
     #[arg(long)]
     mode: Option<Mode>,
     /// Kinds of faults: mixed, calm, swarm, network, crash, metadata, hand-over, beyond-bound
@@ -49,6 +49,10 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if arguments.mode == Some(Mode::Leaderless) && (arguments.transactions || arguments.moves) {
+        eprintln!("error: the simulation of `leaderless` has no transactions or slot moves; omit that flag");
+        return ExitCode::from(2);
+    }
     let choice = PlanOptions {
         mode: arguments.mode,
         profile: arguments.profile,

@@ -6,8 +6,6 @@ use serde_json::{Map, Value, json};
 
 /// Maximum length of a printed line.
 pub const WIDTH: usize = 80;
-/// Width of the first column, with the names of the properties.
-const NAMES: usize = 16;
 /// Width of the column of a mode. Two spaces precede it.
 const CELLS: usize = 14;
 
@@ -31,12 +29,12 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
 #[must_use]
 pub fn text(columns: &[(Mode, Vec<Cell>)]) -> String {
     let modes = columns.iter().map(|(mode, _)| vec![mode.to_string()]);
-    let mut lines = row("property", modes.collect());
+    let mut lines = row(modes.collect());
     let mut reasons = Vec::new();
     for (number, property) in PROPERTIES.iter().enumerate() {
-        lines.push(String::new());
+        lines.extend([String::new(), property.name.to_owned()]);
         let cells = columns.iter().map(|(_, cells)| in_words(&cells[number]));
-        lines.extend(row(property.name, cells.collect()));
+        lines.extend(row(cells.collect()));
         for (mode, cells) in columns {
             if let Cell::Failed { reason } = &cells[number] {
                 reasons.push(format!("FAILED: {mode}: {}\n  {reason}", property.name));
@@ -53,20 +51,29 @@ fn in_words(cell: &Cell) -> Vec<String> {
     match cell {
         Cell::Holds { seeds: 1 } => vec!["holds".into(), "(1 seed)".into()],
         Cell::Holds { seeds } => vec!["holds".into(), format!("({seeds} seeds)")],
+        Cell::HoldsExcept {
+            seeds,
+            quorums,
+            scenario,
+        } => {
+            let exception = vec![format!("not if {quorums}:"), (*scenario).into()];
+            [in_words(&Cell::Holds { seeds: *seeds }), exception].concat()
+        }
+        Cell::NotNeeded => vec!["not needed".into()],
         Cell::NotPromised { scenario } => vec!["not promised:".into(), "shown by".into(), (*scenario).into()],
         Cell::Failed { .. } => vec!["FAILED".into()],
     }
 }
 
 /// Returns the lines of a row.
-fn row(name: &str, cells: Vec<Vec<String>>) -> Vec<String> {
-    let names = wrap(name, NAMES);
-    let height = cells.iter().map(Vec::len).max().unwrap_or(0).max(names.len());
+fn row(cells: Vec<Vec<String>>) -> Vec<String> {
+    let height = cells.iter().map(Vec::len).max().unwrap_or(0);
     let part = |lines: &[String], at: usize| lines.get(at).cloned().unwrap_or_default();
     let line = |at| {
-        let first = format!("{:NAMES$}", part(&names, at));
-        let rest = cells.iter().map(|cell| format!("  {:CELLS$}", part(cell, at)));
-        let line: String = std::iter::once(first).chain(rest).collect();
+        let line: String = cells
+            .iter()
+            .map(|cell| format!("  {:CELLS$}", part(cell, at)))
+            .collect();
         line.trim_end().to_owned()
     };
     (0..height).map(line).collect()
@@ -79,6 +86,12 @@ pub fn json(columns: &[(Mode, Vec<Cell>)]) -> Value {
         let cells = columns.iter().map(|(mode, cells)| {
             let value = match &cells[number] {
                 Cell::Holds { seeds } => json!({ "result": "holds", "seeds": seeds }),
+                Cell::HoldsExcept {
+                    seeds,
+                    quorums,
+                    scenario,
+                } => json!({ "result": "holds", "seeds": seeds, "except": quorums, "scenario": scenario }),
+                Cell::NotNeeded => json!({ "result": "not_needed" }),
                 Cell::NotPromised { scenario } => json!({ "result": "not_promised", "scenario": scenario }),
                 Cell::Failed { reason } => json!({ "result": "failed", "reason": reason }),
             };
@@ -97,9 +110,15 @@ mod tests {
 
     /// Returns a matrix without failures.
     fn columns() -> Vec<(Mode, Vec<Cell>)> {
-        let cell = |mode, property: &Property| match property.scenario_in(mode) {
-            Some(scenario) => Cell::NotPromised { scenario },
-            None => Cell::Holds { seeds: 100_000 },
+        let seeds = 100_000;
+        let cell = |mode, property: &Property| match (property.scenario_in(mode), property.exception_in(mode)) {
+            (Some(scenario), _) => Cell::NotPromised { scenario },
+            (None, Some((quorums, scenario))) => Cell::HoldsExcept {
+                seeds,
+                quorums,
+                scenario,
+            },
+            (None, None) => Cell::Holds { seeds },
         };
         let column = |mode| (mode, PROPERTIES.iter().map(|property| cell(mode, property)).collect());
         MODES.into_iter().map(column).collect()
@@ -109,12 +128,13 @@ mod tests {
     fn the_matrix_fits_into_80_columns() {
         let text = text(&columns());
         assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
-        let expected = "\
-property          async           sync            raft            paxos
+        let expected = "  async           sync            raft            paxos           leaderless
 
-acknowledged      not promised:   holds           holds           holds
-writes survive a  shown by        (100000 seeds)  (100000 seeds)  (100000 seeds)
-crash             lost-tail
+acknowledged writes survive a crash
+  not promised:   holds           holds           holds           holds
+  shown by        (100000 seeds)  (100000 seeds)  (100000 seeds)  (100000 seeds)
+  lost-tail                                                       not if W = 1:
+                                                                  lost-disk
 ";
         assert!(text.starts_with(expected), "{text}");
     }

@@ -12,8 +12,11 @@ use crate::sim::world::RunFailure;
 use fulcrum_types::Mode;
 
 /// The modes, in the order of the matrix.
-pub const MODES: [Mode; 4] = [Mode::Async, Mode::Sync, Mode::Raft, Mode::Paxos];
+pub const MODES: [Mode; 5] = [Mode::Async, Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Leaderless];
 const ALL: &[Mode] = &MODES;
+const ORDERED: &[Mode] = &[Mode::Async, Mode::Sync, Mode::Raft, Mode::Paxos];
+const LEADERLESS: &[Mode] = &[Mode::Leaderless];
+const NO_TRANSACTIONS: &[Mode] = &[Mode::Async, Mode::Leaderless];
 const ASYNC: &[Mode] = &[Mode::Async];
 const SYNC: &[Mode] = &[Mode::Sync];
 const RAFT: &[Mode] = &[Mode::Raft];
@@ -23,6 +26,7 @@ const BY_STORE: &[Mode] = &[Mode::Async, Mode::Sync];
 const VOTING: &[Mode] = &[Mode::Raft, Mode::Paxos];
 
 /// How a promised property is checked.
+#[derive(Clone, Copy)]
 enum Proof {
     /// The property is verified by the simulation's checks whose names start with one of these prefixes.
     Checkers(&'static [&'static str]),
@@ -34,6 +38,23 @@ enum Proof {
     None,
 }
 
+/// How the mode `leaderless` differs from the ordered modes that promise a property.
+enum Leaderless {
+    /// It has the same proof, or does not promise the property.
+    Same,
+    /// The property is verified by running the scenario with this id.
+    Proof(&'static str),
+    /// The property holds only with some quorums.
+    Except {
+        /// The quorums with which it does not hold.
+        quorums: &'static str,
+        /// The scenario that shows the anomaly with these quorums.
+        scenario: &'static str,
+    },
+    /// The property is about something that the mode does not need.
+    NotNeeded,
+}
+
 /// A row of the matrix.
 pub struct Property {
     /// The name.
@@ -41,6 +62,7 @@ pub struct Property {
     proof: Proof,
     /// The modes that do not promise the property, and the scenario that shows the anomaly.
     missing: &'static [(&'static [Mode], &'static str)],
+    leaderless: Leaderless,
 }
 
 /// All properties, in the order of the matrix.
@@ -49,46 +71,61 @@ pub static PROPERTIES: [Property; 17] = [
         name: "acknowledged writes survive a crash",
         proof: Proof::Checkers(&["durability", "durable", "disk after a crash"]),
         missing: &[(ASYNC, "lost-tail")],
+        leaderless: Leaderless::Except {
+            quorums: "W = 1",
+            scenario: "lost-disk",
+        },
     },
     Property {
         name: "each key is linearizable",
         proof: Proof::Checkers(&["linearizability"]),
-        missing: &[(ASYNC, "old-value")],
+        missing: &[(ASYNC, "old-value"), (LEADERLESS, "missed-write")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "transactions are strictly serializable",
         proof: Proof::TransactionCheckers(&["serializability", "bank", "transactions"]),
-        missing: &[(ASYNC, "txn-rejected")],
+        missing: &[(NO_TRANSACTIONS, "txn-rejected")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "a session never goes back, or receives HISTORY_LOST",
         proof: Proof::Checkers(&["sessions"]),
         missing: &[],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "no read is staler than its receipt says",
         proof: Proof::Checkers(&["staleness", "receipts"]),
         missing: &[],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "each key has one value on all replicas",
         proof: Proof::Checkers(&["convergence"]),
-        missing: &[],
+        missing: &[(LEADERLESS, "siblings")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "the later write wins",
         proof: Proof::Checkers(&["durability of values", "epochs"]),
-        missing: &[],
+        missing: &[(LEADERLESS, "fast-clock")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "eventual reads are fresh",
         proof: Proof::None,
         missing: &[(ALL, "stale-read")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "both sides of a partition accept writes",
-        proof: Proof::None,
-        missing: &[(ALL, "minority-side")],
+        proof: Proof::Scenario("both-sides"),
+        missing: &[(ORDERED, "minority-side")],
+        leaderless: Leaderless::Except {
+            quorums: "W > 1",
+            scenario: "minority-side",
+        },
     },
     Property {
         name: "failover works without the metadata store",
@@ -97,41 +134,52 @@ pub static PROPERTIES: [Property; 17] = [
             "progress without the metadata store",
         ]),
         missing: &[(BY_STORE, "store-outage")],
+        leaderless: Leaderless::Proof("store-outage"),
     },
     Property {
         name: "one replica that reaches the others is enough",
         proof: Proof::Scenario("partial-links"),
         missing: &[(RAFT, "partial-links")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "a silent backup delays no write",
         proof: Proof::Scenario("slow-replica"),
         missing: &[(SYNC, "slow-replica")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "four replicas survive two crashes",
         proof: Proof::Scenario("two-of-four"),
         missing: &[(VOTING, "two-of-four")],
+        leaderless: Leaderless::Except {
+            quorums: "W > 2",
+            scenario: "no-quorum",
+        },
     },
     Property {
         name: "reads are correct with any clock",
         proof: Proof::None,
         missing: &[(ALL, "slow-clock")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "an election succeeds under every schedule",
         proof: Proof::None,
         missing: &[(BY_STORE, "store-outage"), (VOTING, "late-votes")],
+        leaderless: Leaderless::NotNeeded,
     },
     Property {
         name: "transactions never block",
         proof: Proof::None,
-        missing: &[(ASYNC, "txn-rejected"), (STRICT, "blocked-2pc")],
+        missing: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "blocked-2pc")],
+        leaderless: Leaderless::Same,
     },
     Property {
         name: "transactions see no phantoms",
         proof: Proof::None,
-        missing: &[(ASYNC, "txn-rejected"), (STRICT, "phantom")],
+        missing: &[(NO_TRANSACTIONS, "txn-rejected"), (STRICT, "phantom")],
+        leaderless: Leaderless::Same,
     },
 ];
 
@@ -143,6 +191,17 @@ pub enum Cell {
         /// Number of seeds.
         seeds: u64,
     },
+    /// The property held for every seed, but a scenario has shown that it does not hold with some quorums.
+    HoldsExcept {
+        /// Number of seeds.
+        seeds: u64,
+        /// The quorums with which it does not hold.
+        quorums: &'static str,
+        /// The id of the scenario.
+        scenario: &'static str,
+    },
+    /// The property is about something that the mode does not need.
+    NotNeeded,
     /// The mode does not promise the property, and the scenario has shown the anomaly.
     NotPromised {
         /// The id of the scenario.
@@ -162,6 +221,24 @@ impl Property {
         let missing = self.missing.iter().find(|(modes, _)| modes.contains(&mode));
         missing.map(|(_, scenario)| *scenario)
     }
+
+    /// Returns the quorums with which a mode breaks a property that it otherwise promises, and their scenario.
+    #[must_use]
+    pub fn exception_in(&self, mode: Mode) -> Option<(&'static str, &'static str)> {
+        match self.leaderless {
+            Leaderless::Except { quorums, scenario } if !mode.is_ordered() => Some((quorums, scenario)),
+            _ => None,
+        }
+    }
+
+    /// Returns the proof of the property in a mode that promises it, or `None` if the mode does not need it.
+    fn proof_in(&self, mode: Mode) -> Option<Proof> {
+        match self.leaderless {
+            Leaderless::Proof(id) if !mode.is_ordered() => Some(Proof::Scenario(id)),
+            Leaderless::NotNeeded if !mode.is_ordered() => None,
+            _ => Some(self.proof),
+        }
+    }
 }
 
 /// Checks a mode for all properties. Returns its column of the matrix.
@@ -169,20 +246,37 @@ impl Property {
 pub fn check(mode: Mode, seeds: u64, threads: usize) -> Vec<Cell> {
     let seeds: Vec<u64> = (1..=seeds).collect();
     let operations = Simulation::run(mode, false, &seeds, threads);
-    let transactions = match mode.may_lose_writes() {
-        true => Simulation::default(),
-        false => Simulation::run(mode, true, &seeds, threads),
+    let transactions = match mode.is_strict() {
+        true => Simulation::run(mode, true, &seeds, threads),
+        false => Simulation::default(),
+    };
+    let prove = |property: &Property| match property.proof_in(mode) {
+        Some(Proof::Checkers(checks)) => operations.cell(checks, mode),
+        Some(Proof::TransactionCheckers(checks)) => transactions.cell(checks, mode),
+        Some(Proof::Scenario(id)) => shows_no_anomaly(id, mode, &seeds, threads),
+        Some(Proof::None) => failed(format!("no scenario shows what {mode} does not promise")),
+        None => Cell::NotNeeded,
     };
     let cells = PROPERTIES.iter().map(|property| match property.scenario_in(mode) {
         Some(id) => shows_anomaly(id, mode),
-        None => match property.proof {
-            Proof::Checkers(checks) => operations.cell(checks),
-            Proof::TransactionCheckers(checks) => transactions.cell(checks),
-            Proof::Scenario(id) => shows_no_anomaly(id, mode, &seeds, threads),
-            Proof::None => failed(format!("no scenario shows what {mode} does not promise")),
-        },
+        None => with_exception(prove(property), property, mode),
     });
     cells.collect()
+}
+
+/// Adds the exception of a mode to a property that holds. The scenario of the exception must show its anomaly.
+fn with_exception(cell: Cell, property: &Property, mode: Mode) -> Cell {
+    let (&Cell::Holds { seeds }, Some((quorums, scenario))) = (&cell, property.exception_in(mode)) else {
+        return cell;
+    };
+    match shows_anomaly(scenario, mode) {
+        Cell::NotPromised { .. } => Cell::HoldsExcept {
+            seeds,
+            quorums,
+            scenario,
+        },
+        failed => failed,
+    }
 }
 
 fn failed(reason: String) -> Cell {
@@ -225,13 +319,16 @@ impl Simulation {
     }
 
     /// Returns the matrix cell for the property that `checks` verify. If a run fails a check that belongs to no
-    /// property, every property counts as failed. The reason is that the run ended before the remaining checks ran.
-    fn cell(&self, checks: &[&str]) -> Cell {
+    /// property of the mode, every property counts as failed, because the run ended before the remaining checks ran.
+    fn cell(&self, checks: &[&str], mode: Mode) -> Cell {
         fn is_of(checks: &[&str], failure: &RunFailure) -> bool {
             checks.iter().any(|check| failure.property.starts_with(*check))
         }
         let is_of_any = |failure: &RunFailure| {
-            PROPERTIES.iter().any(|property| match property.proof {
+            let mut promised = PROPERTIES
+                .iter()
+                .filter(|property| property.scenario_in(mode).is_none());
+            promised.any(|property| match property.proof {
                 Proof::Checkers(checks) | Proof::TransactionCheckers(checks) => is_of(checks, failure),
                 Proof::Scenario(_) | Proof::None => false,
             })
@@ -247,8 +344,8 @@ impl Simulation {
     }
 }
 
-fn scenario(id: &str) -> &'static Scenario {
-    scenarios::find(id).expect("a test checks the ids in the table of properties")
+fn scenario(id: &str, mode: Mode) -> &'static Scenario {
+    scenarios::find(id, mode).expect("a test checks the ids in the table of properties")
 }
 
 fn replay(id: &str, mode: Mode, seed: u64) -> String {
@@ -258,7 +355,7 @@ fn replay(id: &str, mode: Mode, seed: u64) -> String {
 /// Runs a scenario in a mode that does not promise the property. The scenario must produce its anomaly.
 fn shows_anomaly(id: &'static str, mode: Mode) -> Cell {
     let seed = 1;
-    match scenario(id).play(mode, seed).outcome {
+    match scenario(id, mode).play(mode, seed).outcome {
         Ok(Some(_)) => Cell::NotPromised { scenario: id },
         Ok(None) => failed(format!("{id} did not show its anomaly; {}", replay(id, mode, seed))),
         Err(reason) => failed(format!("{id}: {}; {}", first_line(&reason), replay(id, mode, seed))),
@@ -268,7 +365,7 @@ fn shows_anomaly(id: &'static str, mode: Mode) -> Cell {
 /// Runs a scenario with every seed in a mode that promises the property. No run may produce the anomaly.
 fn shows_no_anomaly(id: &'static str, mode: Mode, seeds: &[u64], threads: usize) -> Cell {
     let mut first = None;
-    let one = |seed| (seed, scenario(id).play(mode, seed).outcome);
+    let one = |seed| (seed, scenario(id, mode).play(mode, seed).outcome);
     each(seeds, threads, one, |(seed, outcome)| {
         let reason = match outcome {
             Ok(None) => return true,
@@ -290,22 +387,23 @@ mod tests {
 
     #[test]
     fn every_cell_has_a_proof_or_a_scenario_and_every_scenario_a_cell() {
-        let mut unused: Vec<&str> = scenarios::ALL.iter().map(|scenario| scenario.id).collect();
-        let cells = PROPERTIES
-            .iter()
-            .flat_map(|property| MODES.map(|mode| (property, mode)));
-        for (property, mode) in cells {
-            let id = match (property.scenario_in(mode), &property.proof) {
-                (Some(id), _) => id,
-                (None, Proof::Scenario(id)) => *id,
-                (None, proof) => {
-                    assert!(!matches!(proof, Proof::None), "{}, {mode}", property.name);
-                    continue;
+        for modes in [ORDERED, LEADERLESS] {
+            let mut unused: Vec<&str> = scenarios::of(modes[0]).iter().map(|scenario| scenario.id).collect();
+            let cells = PROPERTIES
+                .iter()
+                .flat_map(|property| modes.iter().map(move |mode| (property, *mode)));
+            for (property, mode) in cells {
+                let id = match (property.scenario_in(mode), property.proof_in(mode)) {
+                    (Some(id), _) | (None, Some(Proof::Scenario(id))) => Some(id),
+                    (None, Some(Proof::None)) => panic!("{}, {mode}", property.name),
+                    (None, _) => None,
+                };
+                for id in id.into_iter().chain(property.exception_in(mode).map(|(_, id)| id)) {
+                    assert!(scenarios::find(id, mode).is_some(), "{id}");
+                    unused.retain(|scenario| *scenario != id);
                 }
-            };
-            assert!(scenarios::find(id).is_some(), "{id}");
-            unused.retain(|scenario| *scenario != id);
+            }
+            assert_eq!(unused, [""; 0]);
         }
-        assert_eq!(unused, [""; 0]);
     }
 }

@@ -7,7 +7,7 @@
 //! copy is never replaced by an older one.
 
 use crate::sim::metadata::Change;
-use fulcrum_types::GroupConfiguration;
+use fulcrum_types::{GroupConfiguration, ModeChange};
 
 /// Checks one change.
 ///
@@ -19,10 +19,14 @@ pub fn check(change: &Change) -> Result<(), String> {
     if after.replicas != before.replicas {
         return Err(format!("{by} changed the replicas"));
     }
-    if after.version.is_assigned_by_group() {
-        return match after.version >= before.version {
-            true => Ok(()),
-            false => Err(format!("{by} replaced {} by {}", before.version, after.version)),
+    if after.version < before.version {
+        return Err(format!("{by} replaced {} by {}", before.version, after.version));
+    }
+    if after.is_voting() {
+        // A group that has changed to `sync` votes again only after a newer change of its mode.
+        return match before.has_left_votes() && number(after) <= number(before) {
+            true => Err(format!("{by} recorded an election by votes after the change to sync")),
+            false => Ok(()),
         };
     }
     if after.epoch < before.epoch {
@@ -51,6 +55,10 @@ pub fn check(change: &Change) -> Result<(), String> {
         None => Ok(()),
         Some(member) => Err(format!("{by} added {member:?} to the in-sync set during a promotion")),
     }
+}
+
+fn number(configuration: &GroupConfiguration) -> u64 {
+    ModeChange::number_of(configuration.mode_change)
 }
 
 fn within_epoch(change: &Change) -> Result<(), String> {

@@ -8,7 +8,7 @@
 
 use crate::sim::record::{CHANGE_OF_VOTERS, ELECTION};
 use fulcrum_replication::Status;
-use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Index, Member, NodeId, Role};
+use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Index, Member, ModeChange, NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks the voting rules of `raft` and `paxos` groups. Stores the votes, configurations and primaries observed so
@@ -22,6 +22,8 @@ pub struct Voting {
     primaries: BTreeMap<(GroupId, NodeId), PrimaryObservation>,
     /// Epochs whose primary has stopped leading.
     ended: BTreeSet<(GroupId, Epoch)>,
+    /// The number of the last change to `sync`, and the epoch in which a replica first showed it.
+    left_votes: BTreeMap<GroupId, (u64, Epoch)>,
 }
 
 /// A primary, as last observed in its epoch.
@@ -36,6 +38,8 @@ struct PrimaryObservation {
     /// The last log index before the most recent change of voters. The no-op entry that follows that change has a
     /// higher index.
     before_change: Index,
+    /// Whether the configuration has `leaving_votes`. The primary may withdraw such a configuration at any time.
+    is_frozen: bool,
 }
 
 impl Voting {
@@ -72,8 +76,35 @@ impl Voting {
     /// # Errors
     /// The rule that the group breaks.
     pub fn check(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<Option<&'static str>, String> {
+        let configuration = &status.configuration;
+        let number = ModeChange::number_of(configuration.mode_change);
+        if configuration.has_left_votes() {
+            self.note_sync(group, node, status);
+            return Ok(None);
+        }
+        if let Some((left, epoch)) = self.left_votes.get(&group)
+            && number < *left
+            && configuration.epoch > *epoch
+        {
+            return Err(format!(
+                "votes elected a primary of {group} after it changed to sync in {epoch}"
+            ));
+        }
         self.check_primary(group, node, status)?;
         self.check_configuration(group, &status.configuration)
+    }
+
+    /// Records that a replica has changed to `sync`. It forgets its votes in later epochs (mode rule 9).
+    fn note_sync(&mut self, group: GroupId, node: NodeId, status: &Status) {
+        let c = &status.configuration;
+        let change = (ModeChange::number_of(c.mode_change), c.epoch);
+        let newest = self.left_votes.entry(group).or_insert(change);
+        if change.0 > newest.0 {
+            *newest = change;
+        }
+        self.primaries.remove(&(group, node));
+        self.votes
+            .retain(|(of, epoch, voter), _| (*of, voter.node) != (group, node) || *epoch <= c.epoch);
     }
 
     fn check_primary(&mut self, group: GroupId, node: NodeId, status: &Status) -> Result<(), String> {
@@ -96,6 +127,7 @@ impl Voting {
                 inherited: status.commit,
                 last: status.last.index,
                 before_change: Index::ZERO,
+                is_frozen: false,
             });
         if !status.ready && status.commit > seen.inherited {
             return Err(format!(
@@ -104,7 +136,7 @@ impl Voting {
             ));
         }
         if status.version != seen.version {
-            if status.commit <= seen.before_change {
+            if status.commit <= seen.before_change && !seen.is_frozen {
                 return Err(format!(
                     "{node} changed {group} from {} to {} before the last change was committed",
                     seen.version, status.version
@@ -114,6 +146,7 @@ impl Voting {
             seen.before_change = seen.last;
         }
         seen.last = status.last.index;
+        seen.is_frozen = status.configuration.leaving_votes;
         self.primaries.insert((group, node), seen);
         Ok(())
     }

@@ -306,6 +306,7 @@ impl Lane {
             key,
             condition,
             mutation,
+            context: Default::default(),
         };
         self.begin_write(now, now + load.timeout, group.group, op, call, process);
     }
@@ -381,6 +382,7 @@ impl Lane {
             idempotency,
             seen,
             ops: vec![op],
+            quorum: 0,
         }]);
         self.open = Some(InFlightOperation {
             ticket,
@@ -492,6 +494,8 @@ impl Lane {
             }
             Answer::Outcome(RecordedOutcome::Expired)
             | Answer::Rows { .. }
+            | Answer::Objects(_)
+            | Answer::ObjectRows { .. }
             | Answer::Changes { .. }
             | Answer::Transaction(_)
             | Answer::Cut(_)
@@ -627,6 +631,6 @@ fn written(outcomes: &[WriteOutcome]) -> Outcome {
             version: Some(Index(version.0)),
         },
         Some(WriteOutcome::ConditionFailed { .. }) => Outcome::Mismatch { seen: None },
-        None => Outcome::Unknown,
+        _ => Outcome::Unknown,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::host::Host;
 use super::inspect::{Inspection, hard_state};
+use super::leaderless::OLD_DISK;
 use super::plan::GroupPlan;
 use super::time::{SEC, Time};
 use super::world::{SimulationEvent, World};
@@ -48,11 +49,15 @@ impl World {
     pub fn is_settled(&self) -> bool {
         let is_recorded = |group| self.metadata.read(group).version == self.newest_configuration(group).version;
         let mut groups = self.plan.groups.iter().map(|plan| plan.group);
-        self.are_moves_done() && groups.all(|group| self.is_group_settled(group) && is_recorded(group))
+        let is_unchanging = self.are_moves_done() && self.are_mode_changes_done();
+        is_unchanging && groups.all(|group| self.is_group_settled(group) && is_recorded(group))
     }
 
     /// Returns whether a group has a primary that serves, and all its replicas are in sync.
     pub(super) fn is_group_settled(&self, group: GroupId) -> bool {
+        if !self.plan.mode_of(group).is_ordered() {
+            return self.is_leaderless_settled(group);
+        }
         let configuration = self.newest_configuration(group);
         let led = configuration.primary.and_then(|node| self.status(group, node));
         let ready = led.is_some_and(|s| s.role == Role::Primary && s.ready && s.version == configuration.version);
@@ -79,13 +84,20 @@ impl World {
     }
 
     fn data_on_disk(&self, group: GroupId, node: NodeId) -> Option<DataId> {
+        if !self.plan.mode_of(group).is_ordered() {
+            return None;
+        }
         Some(super::inspect::hard_state(&self.hosts[&node].disk, group).ok()??.data)
     }
 
-    /// Returns whether every replica has applied all entries and has them on disk.
+    /// Returns whether every replica has applied all entries and has them on disk. The replicas of a leaderless group
+    /// must store the same values.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.plan.groups.iter().all(|plan| {
+            if !self.plan.mode_of(plan.group).is_ordered() {
+                return self.are_replicas_equal(plan.group);
+            }
             let primary = self.newest_configuration(plan.group).primary;
             let Some(primary) = primary.and_then(|node| self.status(plan.group, node)) else {
                 return false;
@@ -116,6 +128,10 @@ impl World {
         for GroupPlan { group, replicas, .. } in &self.plan.groups {
             let _ = writeln!(text, "{group}: {:?}", self.newest_configuration(*group));
             for node in replicas {
+                if let Some(replica) = self.describe_leaderless(*group, *node) {
+                    let _ = writeln!(text, "  {node}: {replica}");
+                    continue;
+                }
                 let _ = match self.status(*group, *node) {
                     None => writeln!(text, "  {node}: off"),
                     Some(s) => writeln!(
@@ -145,8 +161,15 @@ impl World {
     /// have a stricter condition, see [`World::survives_loss_of_a_voter`].
     pub(super) fn may_be_wiped(&self, node: NodeId) -> bool {
         self.groups_on(node).into_iter().all(|group| {
-            if self.plan.mode_of(group).is_voting() {
-                return self.survives_loss_of_a_voter(group);
+            let is_voting = self.plan.mode_of(group).is_voting();
+            if is_voting && !self.survives_loss_of_a_voter(group) {
+                return false;
+            }
+            if is_voting && !self.plan.mode_changes {
+                return true;
+            }
+            if !self.plan.mode_of(group).is_ordered() {
+                return self.may_lose_leaderless_disk(group, node);
             }
             let mut members = self.metadata.read(group).in_sync.iter();
             members.any(|m| m.node != node && self.is_intact(group, m))
@@ -188,13 +211,18 @@ impl World {
     /// data from the in-sync set.
     pub fn wipe_now(&mut self, node: NodeId, lasts: Time) {
         self.note_crash_points(node);
+        self.note_lost_data(node);
+        self.age_disk_copy(node);
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&node) else {
             return;
         };
         host.lose_power(0);
-        host.lose_disk(now);
         host.wiped_in = Some(host.boot);
+        if host.lose_disk(now) {
+            self.record.reached(OLD_DISK);
+            self.hide_older_disk(node);
+        }
         self.watch.primaries.forget(node);
         self.record.event(now, &[42, node.0], || {
             format!("{node} has lost its disk or received an older copy")
@@ -223,6 +251,9 @@ impl World {
     /// Checks a node's disk after a crash. Examines the entries that the disk marks as committed.
     pub(super) fn check_disk(&mut self, node: NodeId) {
         for group in self.groups_on(node) {
+            if !self.plan.mode_of(group).is_ordered() {
+                continue;
+            }
             let verdict = match Inspection::of(&self.hosts[&node].disk, group, self.plan.limits()) {
                 Err(reason) => Err(format!("{node} cannot read {group}: {reason}")),
                 Ok(disk) => self.check_inspected(group, node, &disk),
@@ -233,9 +264,10 @@ impl World {
 
     fn check_inspected(&mut self, group: GroupId, node: NodeId, disk: &Inspection) -> Result<(), String> {
         if let Some(hard) = &disk.hard_state {
-            self.watch
-                .primaries
-                .check_durable(group, node, hard.epoch, hard.configuration.version)?;
+            // A change to `sync` discards the epochs of failed elections (mode rule 9).
+            let (known, may_discard) = (&hard.configuration, self.plan.mode_changes);
+            let epoch = if may_discard { known.epoch } else { hard.epoch };
+            self.watch.primaries.check_durable(group, node, epoch, known.version)?;
         }
         match self.plan.mode_of(group).may_lose_writes() {
             true => Ok(()),

@@ -26,6 +26,13 @@ pub enum Caller {
     },
     /// The callers of all writes in one coalesced request. The number identifies that request.
     Coalesced(u64),
+    /// A client of a leaderless keyspace.
+    Leaderless {
+        /// The number of the client.
+        client: usize,
+        /// The number of the call.
+        number: u64,
+    },
 }
 
 /// Identifies one attempt of a request from a client session (a lane) or from a watch. Sessions are numbered from 0.
@@ -160,7 +167,7 @@ impl Host {
         let asked = self.callers.iter().find(|(_, caller)| match caller {
             Caller::GroupCall { number, .. } => *number == call,
             Caller::Coalesced(coalesced) => self.coalesced.holds(*coalesced, call),
-            Caller::Lane(_) => false,
+            Caller::Lane(_) | Caller::Leaderless { .. } => false,
         });
         asked.is_some_and(|(id, _)| !self.inbox.iter().any(|event| waits(event, id)))
     }
@@ -174,15 +181,17 @@ impl Host {
     }
 
     /// Simulates a disk loss by replacing the disk with an empty one. In half of the cases, restores an older copy
-    /// instead, provided that the node can detect the rollback from the disk version.
-    pub fn lose_disk(&mut self, at: Time) {
+    /// instead, provided that the node can detect the rollback from the disk version. Returns whether it did.
+    pub fn lose_disk(&mut self, at: Time) -> bool {
         let version = self.disk_version;
         // Use the copy only if the node can detect that it is outdated. `recorded` is the metadata store's disk version
         // when the copy was taken. The version on the copy may be one higher than `recorded`.
         let older = self
             .copy
             .take_if(|(_, recorded)| *recorded + 1 < version && at.is_multiple_of(2));
+        let is_older = older.is_some();
         self.disk = older.map_or_else(MemoryDisk::new, |(disk, _)| disk);
+        is_older
     }
 
     /// Simulates a power loss. Only the oldest `survivors` unsynced batches remain on disk.

@@ -5,7 +5,7 @@ use super::network::{Endpoint, Quality};
 use super::time::{MS, SEC, Time, US};
 use super::world::{SimulationEvent, World, rate};
 use fulcrum_shard_node::event::Event;
-use fulcrum_types::{BootId, Fsync, GroupId, NodeId};
+use fulcrum_types::{BootId, Fsync, GroupId, Mode, NodeId};
 
 /// The end of a fault.
 #[derive(Debug)]
@@ -130,6 +130,9 @@ impl World {
     /// A machine loses power and some of its unsynced data. It restarts later.
     pub fn power_off(&mut self, node: NodeId, lasts: Time) {
         self.note_crash_points(node);
+        if self.plan.fsync != Fsync::Always {
+            self.note_lost_data(node);
+        }
         let Some(host) = self.hosts.get_mut(&node) else {
             return;
         };
@@ -237,7 +240,7 @@ impl World {
 
     /// Returns all endpoints that send requests to nodes: clients and coordinators.
     fn outsiders(&self) -> Vec<Endpoint> {
-        let clients = self.lanes.len() + self.transactions.clients.len();
+        let clients = self.lanes.len() + self.transactions.clients.len() + self.leaderless.clients();
         let clients = (0..clients as u64).map(Endpoint::Client);
         let coordinators = (0..self.transactions.coordinators.len() as u64).map(Endpoint::Coordinator);
         clients.chain(coordinators).collect()
@@ -338,6 +341,7 @@ impl World {
         let far = self.plan.odd_clocks.contains(&node);
         let span = self.nemesis.one_of(if far { &spans } else { &spans[..2] });
         let offset = rate(&mut self.nemesis, span);
+        self.note_wall_error(offset);
         if let Some(host) = self.hosts.get_mut(&node) {
             host.clock.set_wall_offset(offset);
         }
@@ -346,11 +350,13 @@ impl World {
         });
     }
 
-    /// Returns how long an outage of the metadata store lasts. A voting group with a primary does not need the store.
-    /// If no group needs the store, half of the outages last until all faults end.
+    /// Returns how long an outage of the metadata store lasts. A voting or leaderless group needs the store only to
+    /// start. If no group needs the store, half of the outages last until all faults end.
     fn outage_span(&mut self, lasts: Time) -> Time {
-        let needs_store =
-            |group| !self.plan.mode_of(group).is_voting() || self.newest_configuration(group).primary.is_none();
+        let needs_store = |group| match self.plan.mode_of(group) {
+            Mode::Leaderless => self.metadata.read(group).in_sync.is_empty(),
+            mode => !mode.is_voting() || self.newest_configuration(group).primary.is_none(),
+        };
         if self.plan.groups.iter().any(|plan| needs_store(plan.group)) || self.nemesis.percent(50) {
             return lasts;
         }

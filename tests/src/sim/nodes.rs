@@ -2,7 +2,7 @@
 
 use super::host::Caller;
 use super::network::Endpoint;
-use super::plan::Profile;
+use super::plan::{GroupPlan, Profile};
 use super::record::words_of;
 use super::time::{MS, Time, US};
 use super::transactions::group_calls::Owner;
@@ -47,6 +47,7 @@ impl World {
                 group: options.group,
                 node: options.node,
                 mode: options.mode,
+                mode_change: options.mode_change,
                 ..template.clone()
             };
             let group = options.group;
@@ -158,6 +159,7 @@ impl World {
         };
         let at = self.now + span;
         host.read_early = Some(now);
+        self.note_wall_error(span.div_ceil(MS) as i64);
         self.record.reached("iteration stalled after its read");
         self.queue.at(at, SimulationEvent::EndIteration(node, boot));
     }
@@ -304,13 +306,14 @@ impl World {
                 self.must("acknowledgements", verdict);
             }
             // Check only 10 % of the responses, because the check reads whole logs.
-            if self.plan.fsync == Fsync::Always && self.rng.percent(10) {
+            if self.plan.fsync == Fsync::Always && receipt.mode.is_ordered() && self.rng.percent(10) {
                 let verdict = durable::check(receipt, |n| self.witness(receipt, n));
                 self.must("durable", verdict);
             }
         }
         let to = match caller {
             Caller::Lane(caller) => Endpoint::Client(caller.lane as u64),
+            Caller::Leaderless { client, .. } => Endpoint::Client(client as u64),
             Caller::Coalesced(_) => return,
             Caller::GroupCall { number, .. } => match self.transactions.group_calls.asked_from(number) {
                 Some(end) => end,
@@ -344,6 +347,9 @@ impl World {
             Observation::DivergenceRecorded { .. } => "divergence recorded",
             Observation::SnapshotInstalled { .. } => "snapshot installed",
             Observation::SnapshotStarted { .. } => "snapshot sent",
+            Observation::Rebuilding { .. } if self.plan.leaderless.is_some() => {
+                return self.fail("storage", format!("{node} has damaged its own data: {observation:?}"));
+            }
             Observation::Rebuilding { .. } => "replica rebuilt",
             Observation::NewData { .. } => "new data id",
             Observation::LockWaited { timed_out: true, .. } => "lock timeout",
@@ -360,10 +366,10 @@ impl World {
             .event(self.now, &[12, node.0], || format!("{node}: {observation:?}"));
     }
 
-    /// Checks the invariants of one node.
+    /// Checks the invariants of a node's ordered replicas.
     fn watch_node(&mut self, node: NodeId) {
         let host = &self.hosts[&node];
-        let Some(running) = &host.node else {
+        let Some(running) = host.node.as_ref().filter(|_| self.plan.leaderless.is_none()) else {
             return;
         };
         let now = host.now(self.now);
@@ -372,7 +378,8 @@ impl World {
             None => Ok(()),
         };
         let mut votes = Ok(());
-        for plan in &self.plan.groups {
+        let is_ordered = |plan: &&GroupPlan| self.plan.mode_of(plan.group).is_ordered();
+        for plan in self.plan.groups.iter().filter(is_ordered) {
             let (Ok(()), Some(status)) = (&verdict, running.group_status(plan.group, now)) else {
                 continue;
             };
@@ -444,6 +451,7 @@ impl World {
                 (Role::Primary, false) => "as primary during takeover",
                 (Role::Backup, _) => "as backup",
                 (Role::Learner, _) => "as learner",
+                (Role::Peer, _) => "as peer",
             });
             if status.peers.iter().any(|p| p.snapshot) {
                 points.push("while sending a snapshot");

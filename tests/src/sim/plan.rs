@@ -4,6 +4,7 @@
 //! faults can reach states that a run with all kinds would miss.
 
 use super::faults::Fault;
+use super::leaderless::plan::LeaderlessPlan;
 use super::metadata::MetadataQuality;
 use super::moves::plan::MovePlan;
 use super::network::Quality;
@@ -91,7 +92,7 @@ pub struct PlanOptions {
 
 impl PlanOptions {
     /// Returns the prefix of regression seeds that run with these settings: `m` with moves, otherwise `t` with
-    /// transactions, otherwise `r` for `raft`, `p` for `paxos`, and none for the default plans.
+    /// transactions, otherwise `r` for `raft`, `p` for `paxos`, `l` for `leaderless`, and none for the default plans.
     #[must_use]
     pub fn seed_prefix(self) -> &'static str {
         match self.mode {
@@ -99,6 +100,7 @@ impl PlanOptions {
             _ if self.transactions => "t",
             Some(Mode::Raft) => "r",
             Some(Mode::Paxos) => "p",
+            Some(Mode::Leaderless) => "l",
             _ => "",
         }
     }
@@ -190,6 +192,9 @@ pub struct Plan {
     /// Whether the clients pause together at regular intervals, and idle groups become quiescent. Only tests enable
     /// this option, so that existing seeds produce the same runs.
     pub quiescence: bool,
+    /// Whether the first keyspace changes between `raft`, `paxos` and `sync`. It must start in `raft` or `paxos`. Only
+    /// tests enable this option, so that existing seeds produce the same runs.
+    pub mode_changes: bool,
     /// Faults that can occur.
     pub faults: Vec<Fault>,
     /// Whether a quarter of the faults are drains.
@@ -208,12 +213,17 @@ pub struct Plan {
     pub transactions: Option<TransactionPlan>,
     /// The operator and the drivers, in runs with slot moves.
     pub moves: Option<MovePlan>,
+    /// The clients and the placement, in runs in the mode `leaderless`.
+    pub leaderless: Option<LeaderlessPlan>,
 }
 
 impl Plan {
     /// Returns the plan of a seed.
     #[must_use]
     pub fn of(seed: u64, choice: PlanOptions) -> Plan {
+        if choice.mode == Some(Mode::Leaderless) {
+            return super::leaderless::plan::of(seed, choice);
+        }
         if choice.moves {
             return super::moves::plan::of(seed, choice);
         }
@@ -270,6 +280,7 @@ impl Plan {
             coalesces_writes: seed % 5 == 2,
             watchers: 0,
             quiescence: false,
+            mode_changes: false,
             faults: faults(&mut rng, profile),
             // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
             // still reproduce their bugs.
@@ -281,6 +292,7 @@ impl Plan {
             healing: 20 * SEC,
             transactions: None,
             moves: None,
+            leaderless: None,
             nodes,
             map,
             groups,
@@ -288,7 +300,7 @@ impl Plan {
         }
     }
 
-    /// Returns the replication mode of a group.
+    /// Returns the replication mode of a group. With [`Plan::mode_changes`], returns its first mode.
     #[must_use]
     pub fn mode_of(&self, group: GroupId) -> Mode {
         let removed = || {
@@ -296,7 +308,10 @@ impl Plan {
             self.map.keyspace(groups.find(|plan| plan.group == group)?.keyspace)
         };
         let keyspace = self.map.keyspace_of(group).or_else(removed);
-        keyspace.map_or(self.mode, |keyspace| keyspace.options.mode)
+        keyspace.map_or(self.mode, |keyspace| match self.mode_changes {
+            true => keyspace.initial_mode(),
+            false => keyspace.options_of(group).mode,
+        })
     }
 
     /// Returns the groups at the start of the run, with the keys that clients use.
@@ -323,10 +338,14 @@ impl Plan {
     /// Returns the settings of a node.
     #[must_use]
     pub fn settings(&self, node: NodeId) -> NodeSettings {
+        let mut defaults = NodeSettings::new(node);
+        if let Some(chosen) = &self.leaderless {
+            defaults.leaderless = chosen.options.clone();
+        }
         NodeSettings {
             quiesce_after: self.quiescence.then_some(self.options.heartbeat),
             resume_every: Duration::from_secs(3),
-            ..NodeSettings::new(node)
+            ..defaults
         }
     }
 
@@ -369,7 +388,7 @@ fn sizes(rng: &mut Rng, mode: Mode) -> (u64, usize) {
 }
 
 /// Creates a cluster map with one keyspace. The production code places its groups.
-fn cluster_map(nodes: &[NodeId], keyspace: KeyspaceOptions) -> ClusterMap {
+pub(super) fn cluster_map(nodes: &[NodeId], keyspace: KeyspaceOptions) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId::new("simulation").expect("the name is valid"));
     for node in nodes {
         map.set_node(*node, NodeInfo::new(format!("{node}")));
@@ -455,7 +474,7 @@ fn options(rng: &mut Rng, mode: Mode, replicas: usize) -> Options {
     options.slow.return_after = Duration::from_secs(2);
     options.min_in_sync = match mode {
         Mode::Sync => rng.range(1, (replicas as u64 / 2 + 1).max(1)) as usize,
-        Mode::Async => 1,
+        Mode::Async | Mode::Leaderless => 1,
         Mode::Raft | Mode::Paxos => replicas / 2 + 1,
     };
     options

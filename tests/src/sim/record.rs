@@ -122,6 +122,7 @@ pub fn words_of(message: &Message) -> [u64; 6] {
         Body::Mismatch { try_next, .. } => (3, try_next.index.0, try_next.epoch.0),
         Body::Snapshot { transfer, chunk } => (5, transfer.0, chunk.number),
         Body::SnapshotProgress { transfer, next } => (6, transfer.0, *next),
+        Body::Leaderless(message) => (8, message.len() as u64, 0),
         _ => (7, 0, 0),
     };
     [kind, header.epoch.0, header.version.0, header.boot.0, a, b]

@@ -3,11 +3,29 @@
 use super::client::LaneAction;
 use super::host::{Caller, LaneAttempt};
 use super::network::Endpoint;
-use super::time::MS;
+use super::time::{MS, Time};
 use super::world::{SimulationEvent, World};
-use fulcrum_types::{Answered, GroupRequest, NodeId, RequestError};
+use fulcrum_types::{Answered, GroupId, GroupRequest, NodeId, Operation, Participant, RequestError};
 
 impl World {
+    /// Sends one request to one replica, and runs the simulation until the response arrives.
+    ///
+    /// # Errors
+    /// The error of the replica. The outcome is unknown if no response arrives within `timeout`.
+    pub fn ask_node(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        operation: Operation,
+        timeout: Time,
+    ) -> Result<Answered, RequestError> {
+        let keyspace = self.plan.map.keyspace_of(group).map(|keyspace| keyspace.id);
+        let to = Participant::new(keyspace.unwrap_or_default(), group);
+        let response = self.ask_replica_from_script((to, node), operation, timeout);
+        let reason = "the simulation has stopped".to_owned();
+        response.unwrap_or(Err(RequestError::Unknown { reason }))
+    }
+
     /// Starts the next operation of a client session (a lane).
     pub(super) fn next_operation(&mut self, number: usize) {
         if !self.load || self.lanes[number].is_busy() {
@@ -67,7 +85,8 @@ impl World {
 
     /// Delivers a request. A machine that is off refuses the connection.
     pub(super) fn request(&mut self, to: NodeId, caller: Caller, request: GroupRequest) {
-        let Some(host) = self.hosts.get(&to) else {
+        let is_dropped = self.leaderless.drops_requests && matches!(caller, Caller::Leaderless { .. });
+        let Some(host) = self.hosts.get(&to).filter(|_| !is_dropped) else {
             return;
         };
         if host.node.is_none() {
@@ -94,6 +113,7 @@ impl World {
             Caller::Lane(caller) => self.reply_to_lane(from, caller, result),
             // The writes of a coalesced request are answered individually.
             Caller::Coalesced(_) => {}
+            Caller::Leaderless { number, .. } => self.leaderless_reply(number, result),
             Caller::GroupCall { number, attempt } => self.answer_to_call(from, number, attempt, result),
         }
     }

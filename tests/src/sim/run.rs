@@ -4,6 +4,7 @@ use super::client::{Lane, Tally};
 use super::fleeting;
 use super::inspect::Inspection;
 use super::judge::{Evidence, judge, watches_reported_all};
+use super::leaderless;
 use super::plan::{Plan, PlanOptions, Profile};
 use super::record::RunRecord;
 use super::time::{MS, SEC, Time};
@@ -84,7 +85,7 @@ pub fn run_plan(plan: Plan, planted: PlantedBug, trace: bool) -> SeedReport {
         mode,
         profile,
         failure: world.failure,
-        tally: Tally::sum(lanes.chain(clients)),
+        tally: Tally::sum(lanes.chain(clients).chain([world.leaderless.tally])),
         simulated: world.now,
         lost,
         record: world.record,
@@ -115,6 +116,10 @@ fn words(panic: &(dyn Any + Send)) -> String {
 fn play(world: &mut World) -> u64 {
     world.begin();
     world.run_until(world.plan.safety);
+    if world.plan.leaderless.is_some() {
+        leaderless::judge::finish(world);
+        return 0;
+    }
     if world.plan.transactions.is_some() {
         transactions::judge::finish(world);
         return 0;

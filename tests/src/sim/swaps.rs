@@ -1,5 +1,7 @@
 //! Requests and responses between nodes and the metadata store.
 
+use super::leaderless;
+use super::mode_changes::{CANCELLED_BY_VOTER, LEFT_VOTES};
 use super::network::Endpoint;
 use super::time::MS;
 use super::world::{SimulationEvent, Swap, World};
@@ -84,13 +86,16 @@ impl World {
         let outcome = match swapped {
             Err(current) => CasOutcome::Lost(current),
             Ok(change) => {
-                let verdict = configurations::check(&change);
+                let verdict = match self.plan.mode_of(group).is_ordered() {
+                    true => configurations::check(&change),
+                    false => leaderless::replicas::check_change(&change),
+                };
                 self.must("configurations", verdict);
                 if answer_at.is_none() {
                     self.record.reached("compare-and-swap applied without a response");
                 }
                 self.note_change(&change.before, &change.after);
-                self.announce(group, &change.after);
+                self.announce_to(change.after.replicas.clone(), group, &change.after);
                 let after = change.after.clone();
                 self.changes.push(change);
                 CasOutcome::Won(after)
@@ -113,8 +118,14 @@ impl World {
     fn note_change(&mut self, before: &GroupConfiguration, after: &GroupConfiguration) {
         self.record.reached(if before.in_sync.is_empty() {
             "first start"
-        } else if after.version.is_assigned_by_group() {
+        } else if before.is_voting() && after.has_left_votes() {
+            LEFT_VOTES
+        } else if after.leaving_votes {
+            CANCELLED_BY_VOTER
+        } else if after.is_voting() {
             "configuration of a voting group recorded"
+        } else if after.primary.is_none() {
+            "admission"
         } else if after.epoch > before.epoch {
             "promotion"
         } else if after.in_sync.len() > before.in_sync.len() {
@@ -124,9 +135,9 @@ impl World {
         });
     }
 
-    /// Sends a changed configuration to each replica of the group as a watch event. Each event has its own delay.
-    fn announce(&mut self, group: GroupId, configuration: &GroupConfiguration) {
-        for node in configuration.replicas.clone() {
+    /// Sends a changed configuration to these nodes as a watch event. Each event has its own delay.
+    pub(super) fn announce_to(&mut self, nodes: Vec<NodeId>, group: GroupId, configuration: &GroupConfiguration) {
+        for node in nodes {
             let boot = self.hosts[&node].boot;
             let (first, second) = self.metadata.watch_arrivals(self.now);
             for at in [Some(first), second].into_iter().flatten() {

@@ -62,8 +62,8 @@ impl World {
         };
         let groups = self.plan.groups.iter().filter(is_tested);
         let groups: Vec<GroupId> = groups.map(|plan| plan.group).collect();
-        // Moves need the metadata store, and can remove the groups.
-        if groups.is_empty() || self.plan.moves.is_some() {
+        // Moves and changes of the mode need the metadata store. Moves can also remove the groups.
+        if groups.is_empty() || self.plan.moves.is_some() || self.plan.mode_changes {
             return;
         }
         self.set_store_away(true);

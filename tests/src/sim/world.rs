@@ -7,6 +7,7 @@
 use super::client::{Lane, Process};
 use super::faults::Fault;
 use super::host::{Caller, Host, LaneAttempt};
+use super::leaderless::{Leaderless, LeaderlessEvent};
 use super::metadata::{Change, MetadataStore};
 use super::moves::{MoveEvent, Moves};
 use super::nemesis::FaultEnd;
@@ -130,6 +131,10 @@ pub enum SimulationEvent {
     Transactions(TransactionSimEvent),
     /// An event of the simulation of slot moves.
     Moves(MoveEvent),
+    /// The operator or a router takes a step in a change of the mode.
+    ChangeModes,
+    /// An event of the simulation of leaderless keyspaces.
+    Leaderless(LeaderlessEvent),
 }
 
 /// Why a run failed.
@@ -167,6 +172,8 @@ pub struct World {
     pub transactions: Transactions,
     /// Cluster maps, drivers of slot moves, and batch clients.
     pub moves: Moves,
+    /// The clients and the ledger of a leaderless keyspace.
+    pub leaderless: Leaderless,
     /// Random numbers for faults.
     pub nemesis: Rng,
     /// Random numbers for everything else.
@@ -222,6 +229,7 @@ impl World {
         World {
             transactions,
             moves: Moves::new(&plan),
+            leaderless: Leaderless::new(&plan),
             network: Network::new(rng.fork(), plan.quality),
             nemesis: rng.fork(),
             metadata,
@@ -259,6 +267,8 @@ impl World {
         }
         self.begin_transactions();
         self.begin_moves();
+        self.change_modes();
+        self.begin_leaderless();
         if !self.plan.faults.is_empty() {
             let at = self.nemesis.range(0, self.plan.fault_every);
             self.queue.at(at, SimulationEvent::Strike);
@@ -327,6 +337,8 @@ impl World {
             SimulationEvent::Relief(relief) => self.relieve(relief),
             SimulationEvent::Transactions(step) => self.transaction_step(step),
             SimulationEvent::Moves(event) => self.move_event(event),
+            SimulationEvent::ChangeModes => self.change_modes(),
+            SimulationEvent::Leaderless(event) => self.leaderless_event(event),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Generates load and failures for the dashboard check. The scenario reads at every level in `sync` and `async`
-//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes.
+//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes. It also loads a `leaderless`
+//! keyspace.
 //!
 //! The data loss panels have data only after a lost write. The check therefore kills nodes while it writes to an
 //! `async` keyspace, until an acknowledged write is lost. It kills at most 3 nodes.
@@ -19,6 +20,7 @@ use crate::process::{self, Background, succeeds};
 
 const SYNC: &str = "check-sync";
 const ASYNC: &str = "check-async";
+const LEADERLESS: &str = "check-leaderless";
 const BANK: &str = "check-bank";
 const RECORDS: &str = "500";
 const LOAD_DURATION: &str = "90s";
@@ -94,7 +96,7 @@ impl Clients<'_> {
 
     fn prepare(&self) -> Result<()> {
         self.run(&["keyspace", "create", BANK])?;
-        for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async")] {
+        for (keyspace, mode) in [(SYNC, "sync"), (ASYNC, "async"), (LEADERLESS, "leaderless")] {
             self.run(&[
                 "bench",
                 keyspace,
@@ -144,6 +146,7 @@ impl Clients<'_> {
                 &["--level", level, "--clients", "1"],
             )?;
         }
+        self.load("leaderless", LEADERLESS, "A", &["--clients", "1"])?;
         self.load("scans", SYNC, "E", &["--clients", "1"])?;
         self.load(
             "weaker",

@@ -41,7 +41,12 @@ fn registered(tree: &Tree) -> BTreeSet<String> {
     let services = tree
         .sources()
         .filter(|(path, _)| !CLIENTS.iter().any(|folder| path.starts_with(folder)));
-    for (_, source) in services {
+    for (path, source) in services {
+        // The files of a folder `metrics` share the prefix in its `mod.rs`.
+        let parent = path
+            .rsplit_once("/metrics/")
+            .map(|(crate_src, _)| read(&format!("{crate_src}/metrics/mod.rs")));
+        let source = format!("{source}{}", parent.unwrap_or_default());
         let (mut literals, mut prefixes) = (BTreeSet::new(), BTreeSet::from([""]));
         for (at, _) in source.match_indices('"') {
             let text = &source[at + 1..];

@@ -168,10 +168,10 @@ async fn the_workload_uses_every_legal_level_and_its_writes_can_be_read_back() {
     let controls = start().await;
     let (lab, began) = (&controls.lab, Instant::now());
     controls.apply("load", r#"{"clients":2}"#).await;
-    eventually("4 kinds of writes and 15 kinds of reads succeed", async || {
+    eventually("5 kinds of writes and 18 kinds of reads succeed", async || {
         let answered = lab.samples(began).into_iter().filter(|sample| sample.receipt.is_some());
         let kinds: std::collections::BTreeSet<_> = answered.map(|sample| (sample.mode, sample.level)).collect();
-        kinds.len() == 4 + 15
+        kinds.len() == 5 + 18
     })
     .await;
     lab.finish_load().await;

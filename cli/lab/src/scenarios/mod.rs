@@ -6,21 +6,27 @@
 //! - `report` defines what a run reports.
 //! - `stage` runs a script between two recoveries of the cluster, and records its steps.
 //! - `target` selects the groups that a script uses, and sends requests to their replicas.
+//! - `peers` does the same for a leaderless group.
 //! - `bank` has the accounts and transfers of the scenarios with transactions.
 //! - `words` formats durations and receipts.
 
 mod bank;
+mod peers;
 mod report;
 mod stage;
 mod target;
 mod words;
 
+mod both_sides_write;
 mod coordinator_dies;
+mod eventually;
 mod failover_without_etcd;
+mod fast_clock;
 mod lose_a_write;
 mod minority_side;
 mod own_write;
 mod raft_stalls;
+mod siblings;
 mod slow_replica;
 mod split_vote;
 mod stale_read;
@@ -32,13 +38,17 @@ use futures::future::BoxFuture;
 use serde::{Serialize, Serializer};
 use stage::{Failure, Stage};
 
-static ALL: [Scenario; 10] = [
+static ALL: [Scenario; 14] = [
     lose_a_write::SCENARIO,
     minority_side::SCENARIO,
+    both_sides_write::SCENARIO,
+    siblings::SCENARIO,
     slow_replica::SCENARIO,
     coordinator_dies::SCENARIO,
     own_write::SCENARIO,
     stale_read::SCENARIO,
+    fast_clock::SCENARIO,
+    eventually::SCENARIO,
     failover_without_etcd::SCENARIO,
     raft_stalls::SCENARIO,
     split_vote::SCENARIO,
@@ -94,16 +104,19 @@ pub enum Chapter {
     TimeAndOrder,
     /// Primary/backup, two-phase commit and consensus.
     Replication,
+    /// Replicas that accept conflicting writes.
+    WeakConsistency,
 }
 
 impl Chapter {
     /// All topics.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::SystemModels,
         Self::Cap,
         Self::Flp,
         Self::TimeAndOrder,
         Self::Replication,
+        Self::WeakConsistency,
     ];
 
     /// The heading of the topic.
@@ -115,6 +128,7 @@ impl Chapter {
             Self::Flp => "FLP",
             Self::TimeAndOrder => "Time and order",
             Self::Replication => "Replication",
+            Self::WeakConsistency => "Weak consistency",
         }
     }
 }
@@ -175,6 +189,32 @@ mod tests {
             ..split_vote::SCENARIO
         };
         fails_with(&scenario, "is down", |_| {}).await;
+    }
+
+    /// An overloaded machine can fail a step, so the test repeats a scenario that has broken no guarantee.
+    #[tokio::test]
+    async fn the_leaderless_scenarios_show_their_effects() {
+        let lab = crate::tradeoff::start_lab().await.unwrap();
+        let until = Instant::now() + Duration::from_secs(240);
+        for id in ["both-sides-write", "siblings", "fast-clock", "eventually"] {
+            loop {
+                let outcome = find(id).unwrap().play(&lab, |_| {}).await.outcome.unwrap();
+                if outcome.verdict == Verdict::Shown {
+                    break;
+                }
+                let may_repeat = outcome.verdict == Verdict::NotShown && Instant::now() < until;
+                assert!(may_repeat, "{id}: {outcome:?}");
+            }
+        }
+        lab.stop().await;
+    }
+
+    #[tokio::test]
+    async fn concurrent_writes_are_not_shown_without_a_partition() {
+        fails_with(&siblings::SCENARIO, "despite the partition", |lab| {
+            lab.set_links(lab.all_links(), crate::Link::Open);
+        })
+        .await;
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Runs the script of a scenario on a healthy cluster, records its steps, and heals the cluster afterwards.
 
-use super::{Outcome, Report, Scenario, StepReport, Verdict, raft_stalls};
+use super::{Outcome, Report, Scenario, StepReport, Verdict, fast_clock, raft_stalls};
 use crate::{Lab, LabError, lock};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -150,7 +150,8 @@ impl Stage<'_> {
         self.lab.settle().await?;
         let admin = self.lab.client().admin();
         for keyspace in admin.list_keyspaces().await? {
-            if raft_stalls::KEYSPACES.iter().any(|(name, _)| *name == keyspace.name) {
+            let of_raft_stalls = raft_stalls::KEYSPACES.iter().any(|(name, _)| *name == keyspace.name);
+            if of_raft_stalls || keyspace.name == fast_clock::KEYSPACE {
                 admin.force_drop_keyspace(&keyspace.name).await?;
             }
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Deadline of one request. It exceeds the 2 s after which a primary without a quorum answers with an error.
-const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum duration of a failover, from the moment at which the faults allow it. It usually takes 1.3 s.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 

@@ -16,6 +16,8 @@ pub struct ModeFigures {
     /// The mode.
     #[serde(serialize_with = "mode_name")]
     pub mode: Mode,
+    /// The replicas that a write waits for, in words.
+    pub waits_for: &'static str,
     /// Median latency of the acknowledged writes. `None` if there was none.
     pub write_p50_ms: Option<f64>,
     /// 99th percentile of that latency.
@@ -55,6 +57,7 @@ impl ModeFigures {
         let stalest = measured(Some(Level::Eventual)).filter_map(|read| staleness(read, &surviving));
         Self {
             mode,
+            waits_for: waits_for(mode),
             write_p50_ms: percentile(50),
             write_p99_ms: percentile(99),
             writes_available: available(measured(None)),
@@ -67,13 +70,22 @@ impl ModeFigures {
     }
 }
 
+fn waits_for(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Sync => "all in-sync replicas",
+        Mode::Async => "the primary",
+        Mode::Raft | Mode::Paxos => "a majority",
+        Mode::Leaderless => "any one replica (W = R = 1)",
+    }
+}
+
 pub(super) fn acknowledged_writes(samples: &[Sample]) -> impl Iterator<Item = (&Sample, &Receipt)> {
     let writes = samples.iter().filter(|sample| sample.level.is_none());
     writes.filter_map(|write| Some((write, write.receipt.as_ref()?)))
 }
 
 /// Converts a time to milliseconds with three decimals.
-fn ms(time: Duration) -> f64 {
+pub(super) fn ms(time: Duration) -> f64 {
     time.as_micros() as f64 / 1e3
 }
 
@@ -125,6 +137,7 @@ mod tests {
             map_version: MapVersion(1),
             rounds: 0,
             elapsed: Duration::ZERO,
+            quorum: None,
         }
     }
 
@@ -157,6 +170,7 @@ mod tests {
         let figures = ModeFigures::of(Mode::Async, &samples, &(at(50)..at(2000)), &["key at 100".to_owned()]);
         let expected = ModeFigures {
             mode: Mode::Async,
+            waits_for: "the primary",
             write_p50_ms: Some(6.0),
             write_p99_ms: Some(404.0),
             writes_available: 0.5,

@@ -1,17 +1,18 @@
 //! The trade-off matrix: what each replication mode costs and risks under the same workload and the same faults.
 //!
-//! The measurement has its own lab of 3 nodes. Each keyspace has one group whose primary is on n1, so one fault hits
-//! all modes at the same moment and in the same role. After each fault, the measurement heals the cluster and reads
-//! every acknowledged write back.
+//! The measurement has its own lab of 3 nodes. Each keyspace has one group. All primaries are on the node that the
+//! router prefers for the `leaderless` group, so one fault hits all modes at the same moment and in the same role.
+//! After each fault, the measurement heals the cluster and reads every acknowledged write back.
 
 mod figures;
+mod probe;
 
 pub use figures::ModeFigures;
 
 use crate::faults::Link;
 use crate::lab::{KEYSPACES, Lab, LabError, LabOptions};
 use crate::workload::CLIENT_RATE;
-use figures::{AVAILABLE_WITHIN, acknowledged_writes};
+use figures::{AVAILABLE_WITHIN, acknowledged_writes, ms};
 use fulcrum_types::NodeId;
 use serde::Serialize;
 use std::time::Duration;
@@ -22,8 +23,6 @@ pub const DEFAULT_DURATION: Duration = Duration::from_secs(6);
 /// The workload runs for this long before a fault, so that the fault finds writes in flight.
 const LEAD_IN: Duration = Duration::from_secs(1);
 const CLIENTS: u32 = 8;
-const PRIMARY: NodeId = NodeId(1);
-const BACKUP: NodeId = NodeId(3);
 const DELAY: Duration = Duration::from_millis(40);
 
 /// The state of the cluster during one measurement.
@@ -59,12 +58,12 @@ impl Condition {
         }
     }
 
-    async fn begin(self, lab: &Lab) {
+    async fn begin(self, lab: &Lab, primary: NodeId, backup: NodeId) {
         match self {
             Self::NoFault => {}
-            Self::SlowReplica => lab.set_links(lab.links_to(BACKUP), Link::Slow(DELAY)),
-            Self::DeadPrimary => lab.kill(PRIMARY).await,
-            Self::Partition => lab.isolate(PRIMARY),
+            Self::SlowReplica => lab.set_links(lab.links_to(backup), Link::Slow(DELAY)),
+            Self::DeadPrimary => lab.kill(primary).await,
+            Self::Partition => lab.isolate(primary),
         }
     }
 }
@@ -143,17 +142,30 @@ pub async fn measure(
     Ok(matrix)
 }
 
-async fn measure_condition(lab: &Lab, condition: Condition, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
+/// Moves all primaries to the node of the preferred `leaderless` replica. Returns this node and another one.
+async fn arrange(lab: &Lab) -> Result<(NodeId, NodeId), LabError> {
+    let map = lab.map().await?;
+    let leaderless = map.groups().iter().find(|(id, _)| map.is_leaderless(**id));
+    let Some(&[primary, .., backup]) = leaderless.map(|(_, group)| &group.replicas[..]) else {
+        return Err(LabError("the lab has no leaderless group; start it again".to_owned()));
+    };
     for group in lab.settle().await?.groups {
-        lab.move_primary(group.id, PRIMARY).await?;
+        if !map.is_leaderless(group.id) {
+            lab.move_primary(group.id, primary).await?;
+        }
     }
+    Ok((primary, backup))
+}
+
+async fn measure_condition(lab: &Lab, condition: Condition, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
+    let (primary, backup) = arrange(lab).await?;
     let load_began = Instant::now();
     lab.set_load(CLIENTS);
     sleep(LEAD_IN).await;
     let fault_began = Instant::now();
-    condition.begin(lab).await;
+    condition.begin(lab, primary, backup).await;
     let window = fault_began..fault_began + duration;
-    tokio::time::sleep_until(window.end).await;
+    let polled_staleness = probe::staleness(lab, backup, window.end).await;
     lab.finish_load().await;
     lab.heal().await?;
     lab.settle().await?;
@@ -166,7 +178,11 @@ async fn measure_condition(lab: &Lab, condition: Condition, duration: Duration) 
             .map(|(write, _)| write.key.clone())
             .collect();
         let lost = lab.missing(keyspace, &keys).await?;
-        modes.push(ModeFigures::of(mode, &samples, &window, &lost));
+        let mut figures = ModeFigures::of(mode, &samples, &window, &lost);
+        if !mode.is_ordered() {
+            figures.staleness_ms = ms(polled_staleness);
+        }
+        modes.push(figures);
     }
     Ok(modes)
 }
@@ -177,7 +193,8 @@ mod tests {
     use fulcrum_types::Mode;
 
     /// On an overloaded machine, the old primary may acknowledge nothing before its lease ends. The test therefore
-    /// repeats the measurement until it finds a loss, and a surviving write in every mode.
+    /// repeats the measurement until it finds a loss, a stale `leaderless` replica, and a surviving write in every
+    /// mode.
     #[tokio::test]
     async fn a_partition_loses_writes_of_async_and_of_no_other_mode() {
         let lab = start_lab().await.unwrap();
@@ -188,7 +205,9 @@ mod tests {
                 assert!(!matrix.breaks_a_guarantee(), "{matrix:?}");
                 let modes = &matrix.conditions[0].modes;
                 let loses = |figures: &ModeFigures| figures.mode == Mode::Async && figures.lost > 0;
-                if modes.iter().all(|figures| figures.acknowledged > figures.lost) && modes.iter().any(loses) {
+                let diverges = |figures: &ModeFigures| !figures.mode.is_ordered() && figures.staleness_ms > 1000.0;
+                let all_write = modes.iter().all(|figures| figures.acknowledged > figures.lost);
+                if all_write && modes.iter().any(loses) && modes.iter().any(diverges) {
                     break;
                 }
             }

@@ -2,23 +2,18 @@
 
 use crate::support::{TIMEOUT, World, key, put, text, writes};
 use fulcrum_client::{Client, KeyspaceSpec};
-use fulcrum_types::{Level, Mode, NodeId, OutcomeRequest, RequestError};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use fulcrum_types::{Mode, NodeId, OutcomeRequest, RequestError};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-const STEPS: [Mode; 4] = [Mode::Sync, Mode::Raft, Mode::Paxos, Mode::Raft];
-
-fn to_mode(mode: Mode) -> KeyspaceSpec {
+pub fn to_mode(mode: Mode) -> KeyspaceSpec {
     KeyspaceSpec {
         mode: Some(mode.to_string()),
         ..KeyspaceSpec::default()
     }
 }
 
-async fn until_changed(client: &Client, name: &str) {
+pub async fn until_changed(client: &Client, name: &str) {
     let began = Instant::now();
     while let Some(target) = client.admin().show_keyspace(name).await.unwrap().becoming {
         assert!(began.elapsed() < 3 * TIMEOUT, "{name} is still changing to {target:?}");
@@ -26,89 +21,9 @@ async fn until_changed(client: &Client, name: &str) {
     }
 }
 
-async fn alter(client: &Client, name: &str, spec: KeyspaceSpec) {
+pub async fn alter(client: &Client, name: &str, spec: KeyspaceSpec) {
     client.admin().alter_keyspace(name, spec).await.unwrap();
     until_changed(client, name).await;
-}
-
-/// Writes new keys to `cache` and records the acknowledged ones.
-struct Writer {
-    stop: Arc<AtomicBool>,
-    task: JoinHandle<Ledger>,
-}
-
-#[derive(Default)]
-struct Ledger {
-    /// Each acknowledged key, with the replication mode that its receipt reported.
-    acknowledged: Vec<(String, Mode)>,
-    errors: Vec<String>,
-    longest: Duration,
-}
-
-impl Writer {
-    fn start(client: &Client) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, cache) = (stop.clone(), client.keyspace("cache"));
-        let task = tokio::spawn(async move {
-            let mut ledger = Ledger::default();
-            for number in (0..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
-                let (key, began) = (format!("key/{number}"), Instant::now());
-                match cache.put(key.clone(), "1").await {
-                    Ok(written) => ledger.acknowledged.push((key, written.receipt.mode)),
-                    Err(error) => ledger.errors.push(error.to_string()),
-                }
-                ledger.longest = ledger.longest.max(began.elapsed());
-                sleep(Duration::from_millis(5)).await;
-            }
-            ledger
-        });
-        Self { stop, task }
-    }
-
-    async fn finish(self) -> Ledger {
-        self.stop.store(true, Ordering::Relaxed);
-        let ledger = self.task.await.unwrap();
-        println!(
-            "{} writes, the longest took {:?}",
-            ledger.acknowledged.len(),
-            ledger.longest
-        );
-        ledger
-    }
-}
-
-impl Ledger {
-    /// The acknowledged keys that the keyspace lacks.
-    async fn lost(&self, client: &Client) -> Vec<(String, Mode)> {
-        let mut lost = Vec::new();
-        for (key, mode) in &self.acknowledged {
-            let read = client.keyspace("cache").get(key.clone()).await.unwrap();
-            assert_eq!(read.receipt.achieved, Level::Linearizable);
-            lost.extend(read.value.is_none().then(|| (key.clone(), *mode)));
-        }
-        lost
-    }
-}
-
-#[tokio::test]
-async fn no_write_fails_while_a_keyspace_goes_through_all_modes() {
-    let mut world = World::new().await;
-    world.in_sync().await;
-    let writer = Writer::start(&world.client);
-    for mode in [Mode::Sync, Mode::Async].into_iter().chain(STEPS) {
-        alter(&world.client, "cache", to_mode(mode)).await;
-        let written = world.client.keyspace("cache").put("probe", "1").await.unwrap();
-        assert_eq!(written.receipt.mode, mode);
-    }
-    let ledger = writer.finish().await;
-    assert!(ledger.errors.is_empty(), "{:?}", ledger.errors);
-
-    // Stop the metadata store and crash a primary. Without the store, the group can fail over only if it has really
-    // changed to `raft`.
-    let groups = world.client.admin().status(Some("cache")).await.unwrap().groups;
-    world.cluster.stop_metadata();
-    assert!(world.cluster.crash_node(groups[0].primary.unwrap()).await);
-    assert_eq!(ledger.lost(&world.client).await, []);
 }
 
 #[tokio::test]
@@ -127,42 +42,6 @@ async fn no_read_at_the_default_level_fails_during_changes_to_async() {
         is_over.set(true);
     };
     tokio::join!(futures::future::join_all((0..16).map(&reader)), changes);
-}
-
-#[tokio::test]
-async fn a_crash_during_each_change_loses_only_certified_async_writes() {
-    let mut world = World::new().await;
-    let admin = world.client.admin();
-    let writer = Writer::start(&world.client);
-    for (step, mode) in (0..).zip(STEPS) {
-        world.in_sync().await;
-        let id = admin.alter_keyspace("cache", to_mode(mode)).await.unwrap().id;
-        let requested = async {
-            while world.map().await.keyspaces()[&id]
-                .alteration
-                .mode_change
-                .is_none_or(|change| change.to != mode)
-            {
-                sleep(Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, requested).await.unwrap();
-        let victim = NodeId(1 + step % 3);
-        assert!(world.cluster.crash_node(victim).await);
-        world.cluster.restart_node(victim).await.unwrap();
-        until_changed(&world.client, "cache").await;
-    }
-    let ledger = writer.finish().await;
-    assert!(ledger.acknowledged.iter().any(|(_, mode)| !mode.may_lose_writes()));
-    let report = admin.failover_report(None, true).await.unwrap();
-    let entries = report.certificates.iter().flat_map(|certificate| &certificate.entries);
-    let certified: Vec<_> = entries.flat_map(|entry| &entry.writes).collect();
-    for (key, mode) in ledger.lost(&world.client).await {
-        assert!(
-            mode == Mode::Async && certified.iter().any(|write| write.key == key),
-            "{key} was lost in {mode}"
-        );
-    }
 }
 
 #[tokio::test]

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tonic::transport::Channel;
 
-type Kv = KvClient<Channel>;
+pub type Kv = KvClient<Channel>;
 
-fn kv(address: SocketAddr) -> Kv {
+pub fn kv(address: SocketAddr) -> Kv {
     let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
     KvClient::new(endpoint.connect_lazy())
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -31,12 +31,13 @@ fn get(key: impl Into<Bytes>, level: Option<Level>, session: Option<&v1::Session
             consistency: level.map(|level| v1::Consistency { level: Some(level) }),
             acceptable: Vec::new(),
             session: session.cloned(),
+            read_quorum: 0,
         }),
     })
 }
 
 /// Sends all operations in one message and returns the answer to each.
-async fn pipelined(kv: &mut Kv, ops: &[Option<Op>]) -> BTreeMap<u64, Answer> {
+pub async fn pipelined(kv: &mut Kv, ops: &[Option<Op>]) -> BTreeMap<u64, Answer> {
     let ops = (0..).zip(ops).map(|(id, op)| v1::PipelineOp {
         id,
         op: op.clone(),
@@ -72,7 +73,7 @@ fn got(answer: &Answer) -> (Option<&[u8]>, &v1::Receipt) {
     (value, got.receipt.as_ref().unwrap())
 }
 
-fn error_of(answer: &Answer) -> RequestError {
+pub fn error_of(answer: &Answer) -> RequestError {
     let Answer::Error(error) = answer else {
         panic!("{answer:?}")
     };
@@ -228,7 +229,7 @@ fn wrote(answer: &Answer) -> (v1::write_outcome::Outcome, &v1::Receipt) {
     let Answer::Write(wrote) = answer else {
         panic!("{answer:?}")
     };
-    let outcome = wrote.outcome.and_then(|outcome| outcome.outcome);
+    let outcome = wrote.outcome.clone().and_then(|outcome| outcome.outcome);
     (outcome.unwrap(), wrote.receipt.as_ref().unwrap())
 }
 

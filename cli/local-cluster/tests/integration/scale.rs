@@ -114,6 +114,8 @@ impl RepeatedWrites {
             writes: writes.collect(),
             idempotency: Some(self.idempotency(SEVERAL + 1).into()),
             session: None,
+            write_quorum: 0,
+            ordered_only: false,
         };
         self.kv.clone().batch_write(request).await.unwrap().into_inner().items
     }

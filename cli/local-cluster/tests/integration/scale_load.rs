@@ -301,6 +301,7 @@ fn next_write(key: String, (version, exists): (Version, bool)) -> WriteOp {
         key: key.into(),
         condition,
         mutation,
+        context: Default::default(),
     }
 }
 

@@ -133,6 +133,7 @@ async fn current_values_and_changes_add_up_to_the_state() {
         let ops = (n..n + 100).map(|n| fulcrum_client::WriteOp {
             key: format!("key{n:04}").into(),
             condition: Condition::None,
+            context: Default::default(),
             mutation: fulcrum_client::Mutation::Put {
                 value: "0".into(),
                 ttl: None,
@@ -262,6 +263,7 @@ async fn a_slow_watcher_does_not_block_writes_and_misses_nothing() {
         let ops = (0..50).map(|n| fulcrum_client::WriteOp {
             key: format!("{batch:03}/{n:03}").into(),
             condition: Condition::None,
+            context: Default::default(),
             mutation: fulcrum_client::Mutation::Put {
                 value: value.clone().into(),
                 ttl: None,

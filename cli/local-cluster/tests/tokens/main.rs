@@ -252,6 +252,15 @@ async fn reads_and_writes(calls: &TokenClients, read: Option<&str>, write: Optio
         said(kv.batch_write(batch("a", Some(condition()))).await).as_deref(),
         conditional
     );
+    let increment = v1::IncrementRequest {
+        keyspace: "a".into(),
+        key: "counter".into(),
+        ..v1::IncrementRequest::default()
+    };
+    assert_eq!(said(kv.increment(increment).await).as_deref(), conditional);
+    let mut increments = batch("a", None);
+    increments.writes[0].mutation = Some(v1::write::Mutation::Increment(v1::write::Increment { by: 1 }));
+    assert_eq!(said(kv.batch_write(increments).await).as_deref(), conditional);
     let outcome = v1::GetOutcomeRequest {
         keyspace: "a".into(),
         key: "k".into(),
@@ -401,6 +410,7 @@ async fn operator_commands_require_admin_and_are_audited() {
     };
     assert_eq!(needs(calls.admin.create_keyspace(create).await).unwrap(), "new:admin");
     let alter = v1::AlterKeyspaceRequest {
+        resolve_by_last_writer: false,
         name: "a".into(),
         spec: None,
     };

@@ -173,6 +173,7 @@ pub fn write(condition: Option<v1::Condition>) -> v1::Write {
         key: "k".into(),
         condition,
         mutation: Some(v1::write::Mutation::Delete(v1::write::Delete {})),
+        context: Default::default(),
     }
 }
 

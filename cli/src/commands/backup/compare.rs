@@ -5,6 +5,7 @@
 //! the number of groups can exceed the open file limit.
 
 use super::restore::files;
+use super::{place_of, sorted_pages};
 use crate::backup::KeyValueRecord;
 use crate::backup::manifest::KeyspaceEntry;
 use crate::backup::reader::DataFile;
@@ -12,9 +13,9 @@ use crate::exit::CliError;
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of};
 use bytes::Bytes;
-use fulcrum_client::{Keyspace, Range, Versioned};
+use fulcrum_client::{Keyspace, Versioned};
 use fulcrum_common::clock::{Clock, SystemClock};
-use futures::TryStreamExt;
+use futures::{TryStreamExt, stream};
 use serde_json::{Value, json};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -110,10 +111,13 @@ pub(super) async fn compare(
     began_ms: u64,
 ) -> Result<Differences, CliError> {
     let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
-    let refused = |error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
+    let refused =
+        |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
     let progress = ProgressDisplay::start(&format!("read back '{name}'"), Some(entry.keys));
     let mut merged = MergedRecords::open(files(folder, entry)).map_err(damaged)?;
-    let mut rows = std::pin::pin!(keyspace.scan(Range::all()).rows());
+    let pages = sorted_pages(keyspace).map_ok(|rows| stream::iter(rows.into_iter().map(Ok)));
+    let mut rows = std::pin::pin!(pages.try_flatten());
+    let has_siblings = entry.settings.is_leaderless();
     let mut differences = Differences::default();
     let mut expected = merged.next().map_err(damaged)?;
     let mut found = rows.try_next().await.map_err(refused)?;
@@ -122,6 +126,10 @@ pub(super) async fn compare(
             (None, None) => break,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
+            // A sibling matches only a sibling with the same value and expiry time.
+            (Some(record), Some(row)) if has_siblings => {
+                (&record.key[..], &record.value[..], record.expires_at_ms).cmp(&place_of(row))
+            }
             (Some(record), Some(row)) => record.key.cmp(&row.key),
         };
         match (&expected, &found) {

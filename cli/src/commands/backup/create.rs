@@ -3,8 +3,10 @@
 //! The command renews the cut while it reads. It always releases the cut at the end, even if Ctrl-C arrives while the
 //! cut is being made. The cut can be lost early if nodes restart or miss the renewals. The command then starts again
 //! with a new cut, for up to `TRIES` attempts in total. Reading runs a few pages ahead of compression and writing.
+//!
+//! Leaderless keyspaces are not part of the cut. The command scans each of them with its read quorum.
 
-use super::print_summary;
+use super::{print_summary, sorted_pages};
 use crate::args::BackupCreateArgs;
 use crate::backup::manifest::{FORMAT, FileEntry, GroupEntry, KeyspaceEntry, KeyspaceSettings};
 use crate::backup::writer::{BackupWriter, GroupWriter};
@@ -14,10 +16,11 @@ use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit};
 use crate::progress::ProgressDisplay;
 use crate::render::{number_of, span};
-use fulcrum_client::{Client, Cut, CutGroup, Error, KeyspaceInfo, RequestError, Row};
+use fulcrum_client::{Client, Cut, CutGroup, Error, Keyspace, KeyspaceInfo, RequestError, Row};
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_common::entropy::random_u64;
-use fulcrum_types::{CutId, ErrorAction};
+use fulcrum_types::{CutId, ErrorAction, LogPosition, Mode};
+use futures::{Stream, TryStreamExt, stream};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
@@ -43,6 +46,9 @@ const CONSISTENT: &str = "consistent cut of all sync, raft and paxos keyspaces: 
     acknowledged before the backup started; contains each transaction completely or not at all";
 const OF_ASYNC: &str = "state of each group's primary near the time of the cut; omits writes lost in an earlier \
     failover, and may include writes lost in a later one";
+const OF_LEADERLESS: &str = "not of one moment: each key was read from read_quorum replicas at some time during the \
+    backup, with all its siblings; contains or supersedes every write that was acknowledged before the backup started \
+    only if write_quorum + read_quorum > replication_factor";
 
 /// Creates a backup.
 pub async fn run(context: &Context, args: &BackupCreateArgs) -> CommandResult {
@@ -278,8 +284,11 @@ async fn attempt(
 ) -> Result<Manifest, BackupError> {
     let mut cut_guard = CutGuard::new(client, background);
     let cut = cut_guard.begin(&args.keyspace).await?;
-    let saved = |group: &&CutGroup| cut.keyspaces.iter().any(|keyspace| keyspace.id == group.keyspace);
-    let parts = cut.groups.iter().filter(saved).count();
+    let parts_of = |keyspace: &KeyspaceInfo| match keyspace.options.mode.is_ordered() {
+        true => cut.groups.iter().filter(|group| group.keyspace == keyspace.id).count(),
+        false => 1,
+    };
+    let parts: usize = cut.keyspaces.iter().map(parts_of).sum();
     let mut copier = CutCopier {
         cut,
         folder,
@@ -290,10 +299,10 @@ async fn attempt(
     };
     let mut keyspaces = Vec::new();
     for keyspace in &cut.keyspaces {
-        let mut groups = Vec::new();
-        for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
-            groups.push(copier.save(*group).await?);
-        }
+        let groups = match keyspace.options.mode.is_ordered() {
+            true => copier.save_cut(keyspace).await?,
+            false => copier.save_scan(keyspace, &client.keyspace(&keyspace.name)).await?,
+        };
         keyspaces.push(entry(keyspace, groups));
     }
     copier.progress.finish();
@@ -310,9 +319,10 @@ async fn attempt(
 }
 
 fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
-    let receipt = match keyspace.options.mode.may_lose_writes() {
-        true => OF_ASYNC,
-        false => CONSISTENT,
+    let receipt = match keyspace.options.mode {
+        Mode::Async => OF_ASYNC,
+        Mode::Leaderless => OF_LEADERLESS,
+        Mode::Sync | Mode::Raft | Mode::Paxos => CONSISTENT,
     };
     KeyspaceEntry {
         name: keyspace.name.clone(),
@@ -348,11 +358,45 @@ struct CutCopier<'a> {
 type NextPage = Option<Vec<Row>>;
 
 impl CutCopier<'_> {
-    async fn save(&mut self, group: CutGroup) -> Result<GroupEntry, BackupError> {
+    /// Saves each group of an ordered keyspace as of the cut.
+    async fn save_cut(&mut self, keyspace: &KeyspaceInfo) -> Result<Vec<GroupEntry>, BackupError> {
+        let (cut, mut groups) = (self.cut, Vec::new());
+        for group in cut.groups.iter().filter(|group| group.keyspace == keyspace.id) {
+            let pages = cut.pages(group.group, bytes::Bytes::new());
+            let rows = stream::try_unfold(pages, |mut pages| async move {
+                Ok(pages.next().await?.map(|rows| (rows, pages)))
+            });
+            let what = format!("cannot read group {} of {}", group.group, cut.name());
+            groups.push(self.save(*group, &what, rows).await?);
+        }
+        Ok(groups)
+    }
+
+    /// Saves all keys of a leaderless keyspace under the id of its first group. A scan, unlike a read of each group,
+    /// returns every key once while slots move.
+    async fn save_scan(&mut self, keyspace: &KeyspaceInfo, handle: &Keyspace) -> Result<Vec<GroupEntry>, BackupError> {
+        let what = format!("cannot read keyspace '{}'", keyspace.name);
+        let first = keyspace.groups.first().copied();
+        let no_groups = || CliError::new(Exit::Failed, "ANSWER", &what, "the router reported no groups");
+        let group = CutGroup {
+            keyspace: keyspace.id,
+            group: first.ok_or_else(no_groups)?,
+            position: LogPosition::default(),
+            time_ms: 0,
+        };
+        Ok(vec![self.save(group, &what, sorted_pages(handle)).await?])
+    }
+
+    async fn save(
+        &mut self,
+        group: CutGroup,
+        what: &str,
+        rows: impl Stream<Item = Result<Vec<Row>, Error>>,
+    ) -> Result<GroupEntry, BackupError> {
         let (pages, source) = mpsc::channel(PAGES_AHEAD);
         let writer = GroupWriter::new(self.folder, group.group.0);
         let writing = self.writers.spawn_blocking(move || write(writer, source));
-        let read = self.read(group, pages).await;
+        let read = self.read(what, rows, pages).await;
         let written = writing.await;
         read?;
         let what = format!("cannot write to {}", self.folder.display());
@@ -373,11 +417,15 @@ impl CutCopier<'_> {
 
     /// Reads all pages of a group and passes them to the writer. If the writer has failed, this returns `Ok`, because
     /// the writer reports the error.
-    async fn read(&mut self, group: CutGroup, pages: mpsc::Sender<NextPage>) -> Result<(), BackupError> {
-        let mut source = self.cut.pages(group.group, bytes::Bytes::new());
+    async fn read(
+        &mut self,
+        what: &str,
+        source: impl Stream<Item = Result<Vec<Row>, Error>>,
+        pages: mpsc::Sender<NextPage>,
+    ) -> Result<(), BackupError> {
+        let mut source = std::pin::pin!(source);
         loop {
-            let what = || format!("cannot read group {} of {}", group.group, self.cut.name());
-            let page = source.next().await.map_err(|error| BackupError::of(&what(), &error))?;
+            let page = source.try_next().await.map_err(|error| BackupError::of(what, &error))?;
             let is_last = page.is_none();
             let rows = page.as_ref().map_or(0, Vec::len);
             let sizes = page.iter().flatten().map(|row| row.key.len() + row.value.value.len());

@@ -12,6 +12,8 @@ use crate::args::BackupCommand;
 use crate::backup::{Manifest, Problem};
 use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
+use fulcrum_client::{Error, Keyspace, Level, Range, Row};
+use futures::{Stream, TryStreamExt};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
@@ -26,6 +28,20 @@ pub async fn run(context: &Context, command: &BackupCommand) -> CommandResult {
         BackupCommand::Verify(args) => verify::run(context, args).await,
         BackupCommand::Restore(args) => restore::run(context, args).await,
     }
+}
+
+/// Reads all rows of a keyspace, page by page, in the order of a backup: by key, then by value and expiry time. In a
+/// leaderless keyspace, the level `session` reads each key from the read quorum.
+fn sorted_pages(keyspace: &Keyspace) -> impl Stream<Item = Result<Vec<Row>, Error>> + use<> {
+    let pages = keyspace.scan(Range::all()).at(Level::Session).pages();
+    pages.map_ok(|mut page| {
+        page.rows.sort_by(|one, other| place_of(one).cmp(&place_of(other)));
+        page.rows
+    })
+}
+
+fn place_of(row: &Row) -> (&[u8], &[u8], u64) {
+    (&row.key, &row.value.value, row.value.expires_at_ms)
 }
 
 /// Builds the error for a damaged backup, with its defects.

@@ -13,7 +13,7 @@ use crate::backup::reader::DataFile;
 use crate::commands::dev::StopSignals;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, LoadResult, NumberedRecord, load};
+use crate::loader::{BatchAttempt, LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of, rate, span};
 use fulcrum_client::{Admin, Keyspace, Range, Session};
@@ -96,19 +96,21 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     let chosen = choose(&manifest, args)?;
     let client = context.client().await?;
     let admin = client.admin();
+    let mut targets = Vec::new();
     for (entry, name) in &chosen {
-        let mode = make_ready(&admin, args, entry, name).await?;
+        let options = make_ready(&admin, args, entry, name).await?;
+        targets.push((entry, name, LoadedValues::of(&options)));
         if !args.over_existing {
-            must_be_empty(&newest(client.keyspace(name.as_str()), mode), name).await?;
+            must_be_empty(&newest(client.keyspace(name.as_str()), options.mode), name).await?;
         }
     }
     let mut restored = Vec::new();
-    for (entry, name) in &chosen {
+    for (entry, name, values) in targets {
         // Session consistency lets the comparison see all restored writes, regardless of the replica and of the
         // keyspace's default level.
         let session = Session::new();
         let keyspace = client.keyspace(name.as_str()).in_session(&session).at(Level::Session);
-        restored.push(restore(args, entry, name, &keyspace, stage).await?);
+        restored.push(restore(args, entry, name, &keyspace, values, stage).await?);
     }
     print_result(context, args, &restored)
 }
@@ -153,16 +155,16 @@ fn choose<'a>(manifest: &'a Manifest, args: &BackupRestoreArgs) -> Result<Vec<(&
     Ok(chosen)
 }
 
-/// Creates the keyspace, or checks that the existing one is suitable. Returns its replication mode.
+/// Creates the keyspace, or checks that the existing one is suitable. Returns its options.
 async fn make_ready(
     admin: &Admin,
     args: &BackupRestoreArgs,
     entry: &KeyspaceEntry,
     name: &str,
-) -> Result<Mode, CliError> {
+) -> Result<KeyspaceOptions, CliError> {
     match admin.show_keyspace(name).await {
         Ok(found) => match unfit(args, entry, &found.options) {
-            None => Ok(found.options.mode),
+            None => Ok(found.options),
             Some((why, remedy)) => {
                 let failure = CliError::usage(format!("cannot restore into the existing keyspace '{name}'"), why);
                 Err(failure.remedy(remedy))
@@ -174,7 +176,7 @@ async fn make_ready(
                 .map_err(|error| CliError::usage(format!("invalid options for keyspace '{name}'"), error))?;
             let created = admin.create_keyspace(name, spec).await;
             created
-                .map(|created| created.options.mode)
+                .map(|created| created.options)
                 .map_err(|error| CliError::client(format!("cannot create keyspace '{name}'"), &error))
         }
         Err(error) => Err(CliError::client(
@@ -195,6 +197,11 @@ fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOption
         );
         return Some((why, "restore under another name with --as"));
     }
+    let conflicts = found.conflicts.to_string();
+    if let Some(saved) = entry.settings.conflicts.as_ref().filter(|saved| **saved != conflicts) {
+        let why = format!("its option `conflicts` is {conflicts}, but in the backup it is {saved}");
+        return Some((why, "restore under another name with --as"));
+    }
     if args.groups.is_some_and(|wanted| wanted != groups) {
         let remedy = "omit --groups, or restore under another name with --as";
         return Some((format!("it has {}", number_of(groups.into(), "group")), remedy));
@@ -206,12 +213,12 @@ fn unfit(args: &BackupRestoreArgs, entry: &KeyspaceEntry, found: &KeyspaceOption
     None
 }
 
-/// Selects the strongest read level that the mode supports. `async` keyspaces keep their default level, because they
-/// have no linearizable reads.
+/// Selects the strongest read level that the mode supports. `async` and `leaderless` keyspaces keep their default
+/// level, because they have no linearizable reads.
 fn newest(keyspace: Keyspace, mode: Mode) -> Keyspace {
-    match mode.may_lose_writes() {
-        true => keyspace,
-        false => keyspace.at(Level::Linearizable),
+    match mode.is_strict() {
+        true => keyspace.at(Level::Linearizable),
+        false => keyspace,
     }
 }
 
@@ -237,11 +244,12 @@ async fn restore(
     entry: &KeyspaceEntry,
     name: &str,
     keyspace: &Keyspace,
+    values: LoadedValues,
     stage: &RefCell<RestoreStage>,
 ) -> Result<RestoreResult, CliError> {
     let began = SystemClock.now();
     stage.replace(RestoreStage::Writing(name.to_owned()));
-    let (loaded, over) = write(args, entry, name, keyspace).await?;
+    let (loaded, over) = write(args, entry, name, keyspace, values).await?;
     if let Some(first) = loaded.refused.first() {
         let what = format!(
             "keyspace '{name}' is only partly restored: {} could not be written",
@@ -270,6 +278,7 @@ async fn write(
     entry: &KeyspaceEntry,
     name: &str,
     keyspace: &Keyspace,
+    values: LoadedValues,
 ) -> Result<(LoadResult, u64), CliError> {
     let (sender, source) = mpsc::channel(READ_AHEAD);
     let files = files(&args.directory, entry);
@@ -284,6 +293,7 @@ async fn write(
     let options = LoadOptions {
         batch: BATCH,
         parallel: usize::try_from(args.parallel).unwrap_or(1),
+        values,
     };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
     if let Some(progress) = Arc::into_inner(progress) {

@@ -13,7 +13,7 @@ mod worker;
 use crate::args::BenchArgs;
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
-use crate::loader::{BatchAttempt, LoadOptions, NumberedRecord, load};
+use crate::loader::{BatchAttempt, LoadOptions, LoadedValues, NumberedRecord, load};
 use crate::progress::ProgressDisplay;
 use crate::records::KeyValueRecord;
 use crate::render::{number_of, rate, span};
@@ -87,6 +87,7 @@ async fn fill(keyspace: &Keyspace, args: &BenchArgs) -> Result<(), CliError> {
     let options = LoadOptions {
         batch: 256,
         parallel: 8,
+        values: LoadedValues::Single,
     };
     let loaded = load(keyspace, source, options, observe, |_| true).await;
     feeding.abort();

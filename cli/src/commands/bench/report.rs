@@ -51,7 +51,7 @@ impl BenchReport {
         }
         if self.measurements.conflicts > 0 {
             text.push_str(&format!(
-                "{} read-modify-writes found a newer version and changed nothing\n",
+                "{} read-modify-writes conflicted with another write\n",
                 count(self.measurements.conflicts)
             ));
         }

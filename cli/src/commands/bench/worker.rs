@@ -1,12 +1,14 @@
 //! A benchmark worker. It runs one client, or one of the concurrent operation loops of a pipelined client.
+//!
+//! In a leaderless keyspace, each put carries a context. It replaces the siblings that earlier puts have left.
 
 use crate::args::ReadArgs;
-use crate::context::at_levels;
+use crate::context::{at_levels, scan_at_levels};
 use crate::workload::{KeyChooser, Mix, Rng, WorkloadOperation, key_name};
 use bytes::Bytes;
-use fulcrum_client::{Error, GetResult, Keyspace, Pipeline, Range, Receipt, Write, WriteResult};
+use fulcrum_client::{Error, Keyspace, Pipeline, Range, Receipt, SiblingsResult, Write, WriteResult};
 use fulcrum_common::clock::{Clock, SystemClock};
-use fulcrum_types::{Condition, Mono};
+use fulcrum_types::Mono;
 use futures::TryStreamExt;
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
@@ -78,7 +80,7 @@ pub(super) struct Measurements {
     pub(super) staleness: Latency,
     /// Number of reads without a staleness bound.
     pub(super) unproved: u64,
-    /// Number of read-modify-writes that failed because the key had changed in between.
+    /// Number of read-modify-writes that failed or left siblings, because the key had changed in between.
     pub(super) conflicts: u64,
 }
 
@@ -181,8 +183,8 @@ impl BenchWorker {
         self.rng.text(self.plan.value_size).into()
     }
 
-    async fn get(&mut self, key: Bytes) -> Result<GetResult, Error> {
-        let get = at_levels(self.keyspace.get(key), &self.plan.read);
+    async fn get(&mut self, key: Bytes) -> Result<SiblingsResult, Error> {
+        let get = at_levels(self.keyspace.get(key), &self.plan.read).siblings();
         let got = match &self.pipeline {
             Some(pipeline) => get.submit(pipeline).await?.await?,
             None => get.send().await?,
@@ -202,16 +204,7 @@ impl BenchWorker {
         let start = self.key();
         let rows = self.rng.below(SCAN_ROWS) + 1;
         let scan = self.keyspace.scan(Range::from(start)).limit(rows);
-        let scan = self
-            .plan
-            .read
-            .accept
-            .iter()
-            .fold(scan, |scan, level| scan.or_at(*level));
-        let scan = match self.plan.read.level {
-            Some(level) => scan.at(level),
-            None => scan,
-        };
+        let scan = scan_at_levels(scan, &self.plan.read);
         let mut pages = std::pin::pin!(scan.pages());
         while let Some(page) = pages.try_next().await? {
             page.receipts.iter().for_each(|receipt| self.measurements.read(receipt));
@@ -224,11 +217,8 @@ impl BenchWorker {
     async fn read_modify_write(&mut self) -> Result<(), Error> {
         let (key, value) = (self.key(), self.value());
         let got = self.get(key.clone()).await?;
-        let condition = got
-            .value
-            .map_or(Condition::Absent, |found| Condition::VersionIs(found.version));
-        let written = self.send(self.keyspace.put(key, value).only_if(condition)).await?;
-        self.measurements.conflicts += u64::from(!written.applied());
+        let written = self.send(self.keyspace.put(key, value).replacing(&got)).await?;
+        self.measurements.conflicts += u64::from(!written.applied() || written.siblings() > Some(1));
         Ok(())
     }
 }

@@ -65,7 +65,9 @@ fn preferred(port: u16) -> SocketAddr {
 fn welcome(context: &Context, lab: &Lab, page: &LabPage) -> String {
     let paint = context.paint;
     let router = lab.router_address();
-    let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})")).join(", ");
+    let keyspaces = KEYSPACES.map(|(name, mode)| format!("{name} ({mode})"));
+    let lines: Vec<String> = keyspaces.chunks(4).map(|line| line.join(", ")).collect();
+    let keyspaces = lines.join(",\n             ");
     let export = match router == SocketAddr::from(([127, 0, 0, 1], ROUTER_PORT)) {
         true => String::new(),
         false => format!("  export FULCRUM_ROUTER={router}\n"),

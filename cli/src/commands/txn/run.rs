@@ -144,7 +144,13 @@ fn show(
         latency(done.took.committing),
         done.id
     ));
-    done.receipts.iter().for_each(|receipt| context.show_receipt(receipt));
+    for receipt in &done.receipts {
+        // Only the receipt of a write lists acknowledging replicas.
+        match receipt.acknowledged_by.is_empty() {
+            true => context.show_receipt(receipt),
+            false => context.show_write_receipt(receipt),
+        }
+    }
     Ok(())
 }
 

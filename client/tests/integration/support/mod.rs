@@ -10,7 +10,7 @@ use fulcrum_common::wire::v1::admin_server::{Admin, AdminServer};
 use fulcrum_common::wire::v1::kv_server::{Kv, KvServer};
 use fulcrum_common::wire::v1::transactions_server::TransactionsServer;
 use fulcrum_common::wire::{map, status, v1};
-use fulcrum_types::{Epoch, GroupId, Index, MapVersion};
+use fulcrum_types::{Epoch, Feature, GroupId, Index, MapVersion, Version, WriteOutcome};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use std::collections::{BTreeMap, VecDeque};
@@ -78,6 +78,12 @@ pub struct ServerState {
     /// Number of gets and puts received as unary calls.
     pub unary_calls: usize,
     pub opened: u64,
+    /// Whether the server acts like a leaderless group: it returns contexts, and applies a repeated increment again.
+    pub is_leaderless: bool,
+    /// Contexts of all puts that passed the check of the mode.
+    pub contexts: Vec<bytes::Bytes>,
+    /// Sum of all applied increments.
+    pub counter: i64,
     pub transactions: FakeTransactions,
 }
 
@@ -155,6 +161,7 @@ impl FakeServer {
             map_version: MapVersion(1),
             rounds: 0,
             elapsed: Duration::from_micros(5),
+            quorum: None,
         };
         receipt.into()
     }
@@ -173,11 +180,41 @@ impl FakeServer {
             value: value.clone().into(),
             version: state.index,
             expires_at_ms: 0,
+            written_at_ms: 0,
         });
-        v1::GetResponse {
+        let mut response = v1::GetResponse {
             value,
             receipt: Some(self.receipt(state.index)),
+            ..v1::GetResponse::default()
+        };
+        if state.is_leaderless {
+            response.context = format!("read {}", state.sessions.len()).into();
+            response.receipt = Some(self.leaderless_receipt());
         }
+        response
+    }
+
+    fn leaderless_receipt(&self) -> v1::Receipt {
+        v1::Receipt {
+            mode: v1::Mode::Leaderless.into(),
+            achieved: Some(Level::Session.into()),
+            quorum: Some(Box::default()),
+            ..self.receipt(0)
+        }
+    }
+
+    /// Returns the error for a put that does not fit the mode.
+    fn check_mode(&self, put: &v1::PutRequest) -> Option<RequestError> {
+        let mut state = self.state.lock().unwrap();
+        let (feature, mode) = match state.is_leaderless {
+            true if put.ordered_only => (Feature::OrderedWrites, Mode::Leaderless),
+            false if !put.context.is_empty() => (Feature::CausalContexts, Mode::Sync),
+            _ => {
+                state.contexts.push(put.context.clone());
+                return None;
+            }
+        };
+        Some(RequestError::NotInMode { feature, mode })
     }
 
     fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
@@ -195,6 +232,13 @@ impl FakeServer {
             }
             None => 0,
         };
+        if state.is_leaderless {
+            let context = format!("write {index}").into();
+            return v1::WriteResponse {
+                outcome: Some(WriteOutcome::Stored { context, siblings: 1 }.into()),
+                receipt: Some(self.leaderless_receipt()),
+            };
+        }
         let applied = v1::write_outcome::Applied {
             version: index,
             existed: false,
@@ -205,6 +249,33 @@ impl FakeServer {
             }),
             receipt: Some(self.receipt(index)),
         }
+    }
+
+    /// Returns the reaction to an increment, and its response.
+    fn add(&self, request: &v1::IncrementRequest, reaction: Reaction) -> (Reaction, v1::WriteResponse) {
+        let key = request.idempotency.expect("every write carries an idempotency key");
+        let mut state = self.state.lock().unwrap();
+        if state.is_leaderless && request.ordered_only {
+            // The rejection does not use up the reaction.
+            state.reactions.push_front(reaction);
+            let (feature, mode) = (Feature::OrderedWrites, Mode::Leaderless);
+            return (
+                Reaction::Refuse(RequestError::NotInMode { feature, mode }),
+                Default::default(),
+            );
+        }
+        if reaction.applies() && (state.applied.insert((key.client, key.sequence), 1).is_none() || state.is_leaderless)
+        {
+            state.counter += request.by;
+        }
+        let mut receipt = self.receipt(1);
+        if state.is_leaderless {
+            receipt.set_mode(v1::Mode::Leaderless);
+        }
+        let (version, value) = (Version(1), state.counter);
+        let outcome = Some(WriteOutcome::Incremented { version, value }.into());
+        let receipt = Some(receipt);
+        (reaction, v1::WriteResponse { outcome, receipt })
     }
 }
 
@@ -254,6 +325,11 @@ impl Kv for FakeServer {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let (reaction, answer) = self.add(request.get_ref(), self.next_reaction());
+        conclude(reaction, Response::new(answer)).await
+    }
+
     async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
@@ -287,12 +363,15 @@ impl Kv for FakeServer {
                 value: value.clone().into(),
                 version: 1,
                 expires_at_ms: 0,
+                written_at_ms: 0,
             };
             let token = if at == last { Vec::new() } else { key.clone() };
             pages.push(Ok(v1::ScanPage {
                 rows: vec![v1::scan_page::Row {
                     key: key.clone().into(),
                     value: Some(value),
+                    siblings: Vec::new(),
+                    context: Default::default(),
                 }],
                 resume_token: token.into(),
                 receipts: vec![self.receipt(state.index)],
@@ -375,10 +454,18 @@ impl FakeServer {
     fn pipelined(&self, op: v1::PipelineOp) -> Result<Option<v1::PipelineAnswer>, Status> {
         use v1::pipeline_answer::Answer;
         use v1::pipeline_op::Op;
-        let reaction = self.next_reaction();
+        let mut reaction = self.next_reaction();
         let answer = match op.op.unwrap() {
+            Op::Increment(increment) => {
+                let answer;
+                (reaction, answer) = self.add(&increment, reaction);
+                Answer::Write(answer)
+            }
             Op::Get(get) => Answer::Get(self.read(&get)),
-            Op::Put(put) => Answer::Write(self.write(&put, reaction.applies())),
+            Op::Put(put) => {
+                reaction = self.check_mode(&put).map_or(reaction, Reaction::Refuse);
+                Answer::Write(self.write(&put, reaction.applies()))
+            }
             Op::Delete(_) => return Err(Status::unimplemented("not implemented by the fake server")),
         };
         let answer = match reaction {

@@ -1,5 +1,5 @@
 //! A simulated cluster whose nodes fail and recover. Its groups fail over, evict replicas and admit replicas as the
-//! `sync` or `raft` protocol would.
+//! `sync`, `raft` or `leaderless` protocol would.
 
 use fulcrum_placement::{ClusterState, Effect, GroupEntry, Load, NodeEntry, Placement, PlacementTimeouts, place};
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, GroupId, Member, Mono, NodeId};
@@ -78,6 +78,7 @@ impl World {
                 placed: replicas,
                 configuration,
                 moving: false,
+                write_quorum: None,
             };
             cluster_state.groups.insert(id, entry);
         }
@@ -104,6 +105,20 @@ impl World {
             group.configuration.replicas_version = ConfigVersion(1);
         }
         world
+    }
+
+    /// Like [`World::new`], but simulates `leaderless` groups with majorities as write quorums.
+    pub fn leaderless(nodes: u64, zones: u64, groups: u64, wanted: usize) -> Self {
+        let mut world = Self::new(nodes, zones, groups, wanted);
+        for group in world.cluster_state.groups.values_mut() {
+            (group.configuration.primary, group.configuration.epoch) = (None, Epoch::ZERO);
+            group.write_quorum = Some(wanted / 2 + 1);
+        }
+        world
+    }
+
+    pub fn is_leaderless(&self) -> bool {
+        self.cluster_state.groups.values().all(|g| g.write_quorum.is_some())
     }
 
     pub fn set_alive(&mut self, node: u64, alive: bool) {
@@ -186,7 +201,20 @@ impl World {
                 }
                 continue;
             }
-            if !c.primary.is_some_and(|p| alive.contains(&p)) {
+            if let Some(write_quorum) = group.write_quorum {
+                let dead = c.in_sync.iter().filter(|m| !alive.contains(&m.node)).count();
+                // A learner needs the data of all members, or of N - W + 1. With W = 1, N - 1 are enough.
+                let sources = (group.wanted + 1).saturating_sub(write_quorum).min(group.wanted - 1);
+                let can_join = dead == 0 || c.in_sync.len() - dead >= sources;
+                for node in c.replicas.iter().filter(|n| alive.contains(n) && can_join) {
+                    let learnt = self.learning.entry((*id, *node)).or_insert(0);
+                    *learnt = if before.is_in_sync(*node) { 0 } else { *learnt + 1 };
+                    if *learnt >= self.catch_up {
+                        c.in_sync.push(Member::new(*node, 1));
+                    }
+                }
+                c.in_sync.sort_unstable();
+            } else if !c.primary.is_some_and(|p| alive.contains(&p)) {
                 let Some(next) = c.in_sync.iter().map(|m| m.node).find(|n| alive.contains(n)) else {
                     continue;
                 };
@@ -238,16 +266,23 @@ impl World {
             let left = c.in_sync.iter().map(|m| m.node).filter(|n| replicas.contains(n));
             let left: Vec<NodeId> = left.collect();
             let alive = left.iter().filter(|n| self.cluster_state.nodes[n].alive).count();
+            let is_dead = |node: &NodeId| !self.cluster_state.nodes[node].alive;
+            let dead = c.in_sync.iter().filter(|m| is_dead(&m.node)).count();
+            let is_given_up = |node: &&NodeId| is_dead(node) && self.cluster_state.nodes[*node].draining;
+            let is_forced = entry.write_quorum.is_some() && removed.iter().all(is_given_up);
+            let loses_writes = entry.write_quorum.is_some_and(|quorum| dead >= quorum)
+                && removed.iter().any(|n| is_dead(n) && c.is_in_sync(**n));
+            assert!(is_forced || !loses_writes, "{effect:?} can lose writes of {c:?}");
             let enough = match is_voting(c) {
                 true => left.len() >= entry.wanted && alive * 2 > left.len(),
-                false => alive >= entry.wanted,
+                false => alive >= entry.wanted || (is_forced && alive > 0),
             };
             assert!(enough, "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive");
-            assert!(!removed.contains(&&c.primary.unwrap()), "{effect:?}");
+            assert!(removed.iter().all(|n| Some(**n) != c.primary), "{effect:?}");
         }
         for node in entry.placed.iter().filter(|n| !placed.contains(n)) {
             assert!(
-                !c.is_in_sync(*node) && !replicas.contains(node),
+                (!c.is_in_sync(*node) || entry.write_quorum.is_some()) && !replicas.contains(node),
                 "{effect:?} drops data of {c:?}"
             );
         }
@@ -297,6 +332,9 @@ impl World {
                 entry.placed.clone_from(placed);
                 let c = &mut entry.configuration;
                 c.replicas.clone_from(replicas);
+                if entry.write_quorum.is_some() {
+                    c.in_sync.retain(|m| replicas.contains(&m.node));
+                }
                 *c = c.clone().stored_in(c.store_version().next());
                 self.rebuilds += usize::from(*reason == fulcrum_placement::Reason::Rebuild);
                 self.relocations += usize::from(*reason == fulcrum_placement::Reason::Rebalance);

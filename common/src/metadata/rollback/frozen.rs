@@ -8,7 +8,8 @@
 //! A group's configuration can change only after all members of its in-sync set have reported their copies of the
 //! metadata, because any member may know a newer configuration. Otherwise, a node with an old copy could take over a
 //! group that has failed over since that copy was made. Groups in `raft` and `paxos` are exempt once they have a
-//! primary. They elect the primary by votes, and the store holds only a copy of their configuration.
+//! primary. They elect the primary by votes, and the store holds only a copy of their configuration. The exemption does
+//! not cover the writes that decide a change to `sync`, because the rollback may have lost an earlier decision.
 //!
 //! Callers must never see revisions decrease. [`Mark::shown`] therefore translates the store's revisions.
 
@@ -174,9 +175,8 @@ impl Rollback {
         if is_change {
             stored.push(Compare::new(keys.repairing(), Revision::ABSENT));
         }
-        let groups: Vec<&str> = ops.iter().map(key_of).filter(|key| keys.is_group(key)).collect();
-        for key in groups {
-            self.check_members(store, keys, mark, key).await?;
+        for op in ops.iter().filter(|op| keys.is_group(key_of(op))) {
+            self.check_members(store, keys, mark, op).await?;
         }
         let ops: Option<Vec<Op>> = ops.into_iter().map(|op| to_store(keys, op)).collect();
         match store.txn(stored, ops.ok_or_else(|| self.refuse())?).await? {
@@ -220,19 +220,25 @@ impl Rollback {
 
     /// Fails if a member of the group's in-sync set has not reported its copy of the metadata yet. Groups in `raft` and
     /// `paxos` are exempt. They assign their own configuration versions, so the version alone identifies the newest
-    /// configuration.
+    /// configuration. That does not hold for a group that is changing to `sync`.
     async fn check_members(
         &self,
         store: &dyn Metadata,
         keys: &Keys,
         mark: &Mark,
-        key: &str,
+        op: &Op,
     ) -> Result<(), MetadataError> {
+        let Op::Put { key, value, .. } = op else { return Ok(()) };
         let Some(found) = self.get(store, keys, key).await? else {
             return Ok(());
         };
-        let configuration = configuration_from(&found).map_err(|error| MetadataError::Invalid(error.to_string()))?;
-        if configuration.version.is_assigned_by_group() {
+        let decode = |found| configuration_from(found).map_err(|error| MetadataError::Invalid(error.to_string()));
+        let written = KeyValue {
+            value: value.clone(),
+            ..found.clone()
+        };
+        let (configuration, next) = (decode(&found)?, decode(&written)?);
+        if configuration.is_voting() && next.is_voting() && !next.leaving_votes {
             return Ok(());
         }
         let mut members: BTreeSet<NodeId> = configuration.in_sync.iter().map(|member| member.node).collect();

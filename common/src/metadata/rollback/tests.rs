@@ -449,6 +449,12 @@ async fn the_record_of_a_voting_group_can_change_before_the_other_members_report
     let elected = node.record_election("late", 2, &[1, 2, 3]).await;
     assert!(matches!(elected, Ok(CasResult::Won(_))), "{elected:?}");
     assert!(node.store.rollback().is_some());
+
+    // A frozen voter must not cancel a change to `sync`, because another member may know that it has succeeded.
+    let (_, mut frozen) = node.group("late").await;
+    frozen.leaving_votes = true;
+    let cancelled = node.store.compare_and_swap(group, frozen.store_version(), frozen).await;
+    assert!(cancelled.unwrap_err().to_string().contains("report their copy"));
 }
 
 #[tokio::test]

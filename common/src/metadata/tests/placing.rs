@@ -100,6 +100,30 @@ async fn a_placement_view_contains_live_nodes_zones_and_drains() {
 }
 
 #[tokio::test]
+async fn only_a_leaderless_replica_leaves_the_in_sync_set_together_with_the_replicas() {
+    for (mode, write_quorum, members) in [(Mode::Leaderless, Some(2), 2), (Mode::Sync, None, 3)] {
+        let here = cluster(3).await;
+        let options = KeyspaceOptions {
+            groups: 1,
+            ..KeyspaceOptions::of(mode, 3)
+        };
+        here.store.create_keyspace("a", options).await.unwrap();
+        let mut full = here.store.configuration(GROUP).await.unwrap().unwrap();
+        full.in_sync = (1..=3).map(|node| fulcrum_types::Member::new(node, 1)).collect();
+        here.store.compare_and_swap(GROUP, full.version, full).await.unwrap();
+        let version = here.store.configuration(GROUP).await.unwrap().unwrap().version;
+        let (leader, change) = (led(&here, 1).await, with(&[NodeId(1)], version, 2));
+        assert!(here.store.replace_replicas(leader, &change).await.unwrap());
+        let view = here.store.placement_view().await.unwrap();
+        let group = &view.cluster_state.groups[&GROUP];
+        assert_eq!(
+            (group.write_quorum, group.configuration.in_sync.len()),
+            (write_quorum, members)
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_only_a_configuration_names_counts_as_dead() {
     let here = cluster(3).await;
     here.store.create_keyspace("a", one_group()).await.unwrap();

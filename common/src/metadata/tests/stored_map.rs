@@ -225,3 +225,21 @@ async fn a_map_with_an_unreadable_part_is_rejected() {
     };
     assert_eq!((map.version().0, map.keyspaces().len()), (readable.0, 2));
 }
+
+#[tokio::test]
+async fn only_leaderless_keyspaces_store_the_options_of_that_mode() {
+    let (metadata, _) = memory();
+    let store = cluster(metadata.clone(), 3).await;
+    let options = KeyspaceOptions {
+        conflicts: fulcrum_types::Conflicts::Counter,
+        write_quorum: 1,
+        read_quorum: 3,
+        ..KeyspaceOptions::of(Mode::Leaderless, 3)
+    };
+    let (ordered, _) = store.create_keyspace("a", small()).await.unwrap();
+    let (leaderless, _) = store.create_keyspace("b", options.clone()).await.unwrap();
+    let stored = metadata.get(&part(ordered.0)).await.unwrap().unwrap();
+    assert!(!String::from_utf8_lossy(&stored.value).contains("leaderless"));
+    let map = cluster(metadata, 0).await.load_map().await.unwrap();
+    assert_eq!(map.keyspace(leaderless).unwrap().options, options);
+}

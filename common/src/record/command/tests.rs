@@ -2,8 +2,8 @@
 
 use super::*;
 use fulcrum_types::{
-    AbortCause, ClientId, CommittedPart, Fingerprint, GroupId, KeyCondition, KeyspaceId, Mutation, ReadCheck, Sequence,
-    Verdict, Version,
+    AbortCause, ClientId, CommittedPart, Condition, Fingerprint, GroupId, KeyCondition, KeyspaceId, Mutation,
+    ReadCheck, Sequence, Verdict, Version,
 };
 
 /// Commands of every kind, with every optional field.
@@ -14,9 +14,8 @@ pub(crate) fn samples() -> Vec<Command> {
 /// A request that uses every kind of condition and mutation.
 fn sample() -> WriteRequest {
     let op = |condition, mutation| WriteOp {
-        key: Bytes::from_static(b"k"),
         condition,
-        mutation,
+        ..WriteOp::new("k", mutation)
     };
     let value = Bytes::from_static(b"value");
     let ttl = Some(Duration::from_millis(1500));
@@ -56,13 +55,19 @@ fn sample() -> WriteRequest {
     )
 }
 
-/// Returns two sample write commands: one with a single request, and one with several requests. In the latter, every
-/// other request has an idempotency key.
-fn writes() -> [Command; 2] {
+/// Returns write commands with a single request, with several requests, and with the fields of `leaderless` keyspaces.
+fn writes() -> [Command; 3] {
     let WriteRequest { idempotency, ops, .. } = sample();
     let one = |(number, op): (usize, WriteOp)| WriteRequest::new(idempotency.filter(|_| number % 2 == 0), vec![op]);
     let several = ops.into_iter().enumerate().map(one).collect();
-    [Command::Write(vec![sample()]), Command::Write(several)]
+    let increments = [0, -1, i64::MIN, i64::MAX].map(|by| WriteOp::new("k", Mutation::Increment { by }));
+    let with_context = WriteOp::new("k", Mutation::Delete).with_context("context".into());
+    let with_quorum = WriteRequest {
+        quorum: 3,
+        ..WriteRequest::new(idempotency, vec![with_context])
+    };
+    let leaderless = vec![with_quorum, WriteRequest::new(None, increments.into())];
+    [vec![sample()], several, leaderless].map(Command::Write)
 }
 
 /// Transaction commands that use every optional field and every abort cause.
@@ -199,16 +204,21 @@ fn commands_round_trip() {
 }
 
 #[test]
+fn a_write_without_context_and_quorum_keeps_the_encoding_of_earlier_releases() {
+    let encoded = Bytes::from_static(b"\x01\x01\x00\x01\x01k\x00\x00\x01v");
+    let op = WriteOp::new("k", Mutation::put("v"));
+    let command = Command::Write(vec![WriteRequest::new(None, vec![op])]);
+    assert_eq!(command.encode(), encoded);
+    assert_eq!(Command::decode(encoded), Ok(command));
+}
+
+#[test]
 fn a_time_to_live_is_rounded_up_to_milliseconds() {
     let ttl = |d| Mutation::Put {
         value: Bytes::new(),
         ttl: Some(d),
     };
-    let op = |mutation| WriteOp {
-        key: Bytes::from_static(b"k"),
-        condition: Condition::None,
-        mutation,
-    };
+    let op = |mutation| WriteOp::new("k", mutation);
     let write = |ttl_of| Command::Write(vec![WriteRequest::new(None, vec![op(ttl(ttl_of))])]);
     let command = write(Duration::from_nanos(1));
     let rounded = write(Duration::from_millis(1));

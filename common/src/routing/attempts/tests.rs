@@ -10,6 +10,10 @@ use std::sync::Arc;
 const EARLY: Duration = Duration::ZERO;
 
 fn table() -> (RoutingTable, GroupId) {
+    table_in(Mode::Sync)
+}
+
+fn table_in(mode: Mode) -> (RoutingTable, GroupId) {
     let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
     for node in 1..=3 {
         let info = NodeInfo::new(format!("127.0.0.1:{node}"));
@@ -17,7 +21,7 @@ fn table() -> (RoutingTable, GroupId) {
     }
     let options = KeyspaceOptions {
         groups: 1,
-        ..KeyspaceOptions::of(Mode::Sync, 3)
+        ..KeyspaceOptions::of(mode, 3)
     };
     let id = map.add_keyspace("orders", options).unwrap();
     let group = map.groups_of(id).next().unwrap();
@@ -342,5 +346,90 @@ fn a_read_of_compacted_log_entries_tries_the_other_replicas() {
     assert_eq!(
         attempts.after(&view, third, rejected(7), EARLY),
         Next::Fail(compacted(7))
+    );
+}
+
+/// Returns a view with one leaderless group, and its replicas in the order of preference.
+fn leaderless() -> (Arc<RoutingView>, GroupId, [NodeId; 3]) {
+    let (table, group) = table_in(Mode::Leaderless);
+    let view = table.view();
+    let replicas = view.map.replicas(group).try_into().unwrap();
+    (view, group, replicas)
+}
+
+#[test]
+fn all_requests_prefer_the_same_leaderless_replica_and_skip_suspected_ones() {
+    let (view, group, [first, second, third]) = leaderless();
+    let kinds = [
+        SAFE,
+        RequestKind::Read(Level::Eventual),
+        RequestKind::ReadAtPrimary(Level::Session),
+    ];
+    for (rotation, kind) in (0..).zip(kinds) {
+        let chosen = |suspects: &[NodeId]| {
+            let mut attempts = Attempts::new(group, kind, rotation);
+            attempts.avoid(suspects.to_vec());
+            attempts.next(&view)
+        };
+        assert_eq!(chosen(&[]), Next::Send(first));
+        assert_eq!(chosen(&[first]), Next::Send(second));
+        assert_eq!(chosen(&[first, second]), Next::Send(third));
+        assert_eq!(chosen(&[first, second, third]), Next::Send(first));
+    }
+}
+
+#[test]
+fn a_leaderless_write_changes_its_replica_without_a_pause_unless_that_could_apply_it_twice() {
+    let (view, group, [first, second, _]) = leaderless();
+    let after = |kind, failure| Attempts::new(group, kind, 0).after(&view, first, failure, EARLY);
+    let map_version = MapVersion(1);
+    for failure in [
+        AttemptError::NotSent("refused".into()),
+        rejected(RequestError::NotReady),
+        rejected(RequestError::WrongGroup { map_version }),
+        rejected(NO_QUORUM),
+    ] {
+        assert_eq!(after(UNSAFE, failure), Next::Send(second));
+    }
+    let reason = || "no response".to_owned();
+    let unknown = RequestError::Unknown { reason: reason() };
+    for failure in [AttemptError::Lost(reason()), rejected(unknown.clone())] {
+        assert_eq!(after(SAFE, failure.clone()), Next::Send(second));
+        assert_eq!(after(UNSAFE, failure), Next::Fail(unknown.clone()));
+    }
+    let overloaded = RequestError::Overloaded;
+    assert_eq!(after(SAFE, rejected(overloaded.clone())), Next::Fail(overloaded));
+}
+
+const NO_QUORUM: RequestError = RequestError::NoQuorum {
+    reachable: 1,
+    required: 2,
+};
+
+#[test]
+fn a_lasting_lack_of_a_quorum_fails_the_request_without_an_attempt_at_suspected_replicas() {
+    let (view, group, [first, second, third]) = leaderless();
+    let mut write = Attempts::new(group, SAFE, 0);
+    write.avoid(vec![first]);
+    let mut round = |spent| {
+        assert_eq!(write.next(&view), Next::Send(second));
+        assert_eq!(
+            write.after(&view, second, rejected(NO_QUORUM), spent),
+            Next::Send(third)
+        );
+        write.after(&view, third, rejected(NO_QUORUM), spent)
+    };
+    assert!(matches!(round(EARLY), Next::Pause(_)));
+    assert_eq!(round(QUORUM_TIMEOUT), Next::Fail(NO_QUORUM));
+}
+
+#[test]
+fn the_stored_outcome_of_an_increment_ends_the_doubt_about_earlier_attempts() {
+    let (view, group) = led_by(1);
+    let error = RequestError::NotIncremented { overflow: true };
+    let mut write = Attempts::new(group, SAFE, 0).of_doubt(true);
+    assert_eq!(
+        write.after(&view, NodeId(1), rejected(error.clone()), EARLY),
+        Next::Fail(error)
     );
 }

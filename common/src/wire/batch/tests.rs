@@ -83,6 +83,8 @@ fn a_passthrough_response_is_encoded_like_an_ordinary_message() {
             ..Default::default()
         }),
         receipt: None,
+        siblings: Vec::new(),
+        context: Default::default(),
     };
     let mut builder = BatchBuilder::<internal::Response>::default();
     let about = About {
@@ -122,6 +124,7 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
             value: vec![7; 300].into(),
             version: 3,
             expires_at_ms: 9,
+            written_at_ms: 0,
         }),
         None,
         Some(v1::Value::default()),
@@ -136,6 +139,8 @@ fn responses_to_a_coalesced_request_are_encoded_like_ordinary_messages() {
     let message = |value| v1::GetResponse {
         value,
         receipt: Some(receipt.clone()),
+        siblings: Vec::new(),
+        context: Default::default(),
     };
     let messages = values.map(|value| message(value).encode_to_vec().into()).to_vec();
     let expected = [(300, messages, Some(5), true), (1, Vec::new(), None, false)];
@@ -171,7 +176,7 @@ fn coalesced_writes_return_one_response_each_and_the_positions_of_failed_ones() 
         error: Some(v1::Error::default()),
     }];
     let mut builder = BatchBuilder::<internal::Response>::default();
-    let outcomes = [Some(outcome), None];
+    let outcomes = [Some(outcome.clone()), None];
     builder.push_passthrough_many(300, &outcomes, receipt.clone(), &About::default(), errors.clone());
     let response = builder.take().items().next().unwrap().unwrap();
     let Some(internal::response::Result::PassthroughMany(many)) = response.result else {
@@ -218,6 +223,8 @@ fn a_batch_does_not_exceed_the_maximum_size() {
                 ..Default::default()
             }),
             receipt: None,
+            siblings: Vec::new(),
+            context: Default::default(),
         })),
     };
     let mut builder = BatchBuilder::default();

@@ -452,5 +452,6 @@ pub fn receipt(group: u64, index: u64) -> Receipt {
         map_version: MapVersion(1),
         rounds: 0,
         elapsed: Duration::ZERO,
+        quorum: None,
     }
 }

@@ -13,7 +13,8 @@ groups:
           summary: "{{ $labels.service }} {{ $labels.instance }} of {{ $labels.cluster }} does not respond"
           runbook_url: docs/runbooks/process-down.md
 
-      # Every replica reports the epoch of its group. Only the primary reports that the group is ready.
+      # Every replica reports the epoch of its group. Only the primary reports that the group is ready. Leaderless
+      # groups report neither metric.
       - alert: FulcrumGroupWithoutPrimary
         expr: >-
           count by (cluster, keyspace, group) (fulcrum_shard_node_epoch)
@@ -119,6 +120,59 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} is {{ $value | humanizeDuration }} behind in {{ $labels.keyspace }}"
           runbook_url: docs/runbooks/replication-lag.md
+
+      # The histogram observes only reads that return more than one value. Prometheus 3 stores the bound 8 as "8.0".
+      - alert: FulcrumSiblingsPileUp
+        expr: >-
+          sum by (cluster, keyspace) (rate(fulcrum_shard_node_sibling_entries_bucket{le="+Inf"}[5m]))
+          > sum by (cluster, keyspace) (rate(fulcrum_shard_node_sibling_entries_bucket{le=~"8|8.0"}[5m])) + 0.001
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "reads of {{ $labels.keyspace }} keep returning keys with more than 8 siblings; the limit is 64"
+          runbook_url: docs/runbooks/siblings-pile-up.md
+
+      # The drops after a single partition leave the window before the alert fires.
+      - alert: FulcrumConcurrentWritesDropped
+        expr: sum by (cluster, keyspace) (rate(fulcrum_concurrent_writes_dropped_total[5m])) > 0.1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the replicas of {{ $labels.keyspace }} drop {{ $value | humanize }} concurrent writes per second under last_writer_wins"
+          runbook_url: docs/runbooks/concurrent-writes-dropped.md
+
+      # The backlog of a healthy replica holds the writes of a few seconds, which can be many. The rule therefore also
+      # requires that the backlog is older than a minute.
+      - alert: FulcrumRepairBacklog
+        expr: >-
+          max by (cluster, keyspace, peer) (fulcrum_shard_node_repair_backlog) > 10000
+          and on (cluster, keyspace, peer)
+          max by (cluster, keyspace, peer) (fulcrum_shard_node_garbage_collection_blocked_seconds) > 60
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.peer }} lacks up to {{ $value | humanize }} writes of {{ $labels.keyspace }}"
+          runbook_url: docs/runbooks/repair-backlog.md
+
+      - alert: FulcrumGarbageCollectionBlocked
+        expr: max by (cluster, keyspace, peer) (fulcrum_shard_node_garbage_collection_blocked_seconds) > 3600
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.peer }} has blocked the garbage collection of {{ $labels.keyspace }} for {{ $value | humanizeDuration }}"
+          runbook_url: docs/runbooks/garbage-collection-blocked.md
+
+      # The scrub runs once a day, so the alert lasts for a day. A first sample above 0 also fires it.
+      - alert: FulcrumScrubDifferences
+        expr: >-
+          sum by (cluster, keyspace) (
+            increase(fulcrum_shard_node_scrub_differences_total[1d]) > 0
+            or (fulcrum_shard_node_scrub_differences_total > 0 unless fulcrum_shard_node_scrub_differences_total offset 1d)
+          )
+        labels: { severity: ticket }
+        annotations:
+          summary: "the scrub found differences between the replicas of {{ $labels.keyspace }}: a disk is faulty, or this is a bug"
+          runbook_url: docs/runbooks/scrub-differences.md
 
       - alert: FulcrumFsyncSlow
         expr: >-

@@ -1,14 +1,18 @@
 //! Converts a status response to nodes, groups and keyspaces, and decides which groups accept writes.
 
-use crate::model::{Certificate, Disk, Group, GroupState, Keyspace, Node, Replica};
+use crate::model::{Certificate, Disk, Group, GroupState, Keyspace, Node, Quorums, Replica};
 use fulcrum_common::wire::types::{millis, role};
 use fulcrum_common::wire::v1::{StatusResponse, status_response as wire};
 use fulcrum_common::{ClusterMap, KeyspaceOptions};
-use fulcrum_types::{GroupId, Role};
+use fulcrum_types::{GroupId, Mode, Role};
 use std::collections::BTreeMap;
 
 /// The read levels that the key browser offers, strongest first.
 const LEVELS: &[&str] = &["linearizable", "bounded:500ms", "session", "eventual"];
+/// The same for `leaderless`. Its replicas prove a staleness bound by repair, which takes seconds.
+const LEADERLESS_LEVELS: &[&str] = &["bounded:5s", "session", "eventual"];
+/// Time without a message from which a leaderless replica counts as silent. An idle one sends every 1 to 3 s.
+const PEER_SILENT_MS: u64 = 5_000;
 
 /// Remembers since when nodes have been unreachable and groups have not accepted writes.
 #[derive(Default)]
@@ -49,7 +53,7 @@ impl ClusterTracker {
             let keyspace = map
                 .keyspace_of(GroupId(wire.id))
                 .filter(|keyspace| !keyspace.dropping && !wire.retired)?;
-            Some(group(wire, &keyspace.options))
+            Some(group(wire, keyspace.options_of(GroupId(wire.id))))
         };
         let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
         let paused = groups.iter().filter(|group| !group.writable);
@@ -67,7 +71,11 @@ fn since(known: &BTreeMap<u64, u64>, ids: impl Iterator<Item = u64>, now_ms: u64
 }
 
 fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
-    let silent_from = millis(options.timing.lease / 2);
+    let quorums = (!options.mode.is_ordered()).then_some(Quorums {
+        write: options.write_quorum,
+        read: options.read_quorum,
+    });
+    let silent_from = quorums.map_or(millis(options.timing.lease / 2), |_| PEER_SILENT_MS);
     let replica = |replica: &wire::Replica| Replica {
         node: replica.node,
         reachable: replica.reachable,
@@ -80,7 +88,7 @@ fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
     };
     // As in `fulcrum status`, the size is that of the primary, or else of the most advanced replica.
     let reachable = wire.replicas.iter().filter(|replica| replica.reachable);
-    let newest = reachable.max_by_key(|replica| (replica.node == wire.primary, replica.applied_index));
+    let newest = reachable.max_by_key(|replica| (replica.node == wire.primary, replica.applied_index, replica.keys));
     let (state, waits_for) = state(wire, options);
     Group {
         id: wire.id,
@@ -92,6 +100,7 @@ fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
         in_sync: wire.in_sync.clone(),
         missing_voters: wire.missing_voters.clone(),
         needs_forced_start: wire.needs_forced_start,
+        quorums,
         writable: state == GroupState::Ok,
         state,
         waits_for,
@@ -105,6 +114,9 @@ fn group(wire: &wire::Group, options: &KeyspaceOptions) -> Group {
 
 /// Returns the state of a group, and the replicas that its writes wait for.
 fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64>) {
+    if !options.mode.is_ordered() {
+        return (leaderless_state(group, options.write_quorum), Vec::new());
+    }
     // An `async` primary acknowledges writes until its lease ends. All other modes wait for replicas at once.
     let lease = millis(options.timing.lease);
     let blocks_from = if options.mode.may_lose_writes() {
@@ -135,6 +147,18 @@ fn state(group: &wire::Group, options: &KeyspaceOptions) -> (GroupState, Vec<u64
     (state, Vec::new())
 }
 
+/// A replica counts for the write quorum if it has taken over the data. A silent one is enough only for a quorum of 1.
+fn leaderless_state(group: &wire::Group, write_quorum: u32) -> GroupState {
+    let serving = group.replicas.iter().filter(|replica| {
+        let is_heard = write_quorum == 1 || replica.silent_ms < PEER_SILENT_MS;
+        replica.reachable && role(replica.role).is_ok_and(|role| role == Role::Peer) && is_heard
+    });
+    match serving.count() >= write_quorum as usize {
+        true => GroupState::Ok,
+        false => GroupState::NoQuorum,
+    }
+}
+
 /// Returns the keyspaces with the sums of their groups and certificates.
 pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Certificate]) -> Vec<Keyspace> {
     let mut by_keyspace: BTreeMap<&str, Vec<&Group>> = BTreeMap::new();
@@ -154,7 +178,10 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
                 replication_factor: options.replication_factor,
                 min_in_sync: options.min_in_sync,
                 default_level: options.default_level.to_string(),
-                levels: &LEVELS[usize::from(options.mode.may_lose_writes())..],
+                levels: match options.mode {
+                    Mode::Leaderless => LEADERLESS_LEVELS,
+                    mode => &LEVELS[usize::from(!mode.is_strict())..],
+                },
                 keys: groups.iter().map(|group| group.keys).sum(),
                 bytes: groups.iter().map(|group| group.bytes).sum(),
                 lost: losses().map(|one| one.acknowledged_lost).sum(),
@@ -171,7 +198,6 @@ pub(crate) fn keyspaces(map: &ClusterMap, groups: &[Group], certificates: &[Cert
 mod tests {
     use super::*;
     use crate::testing::Recording;
-    use fulcrum_types::Mode;
 
     fn state_with_silence(mode: Mode, silent_ms: [u64; 2]) -> (GroupState, Vec<u64>) {
         let mut group = Recording::healthy().status.groups.remove(0);

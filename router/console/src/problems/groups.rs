@@ -7,6 +7,8 @@ use crate::view::View;
 
 /// Lag from which a replica counts as behind.
 const LAG_MS: u64 = 5_000;
+/// Age from which the repair backlog of a leaderless replica is a problem. A few seconds are normal.
+const BACKLOG_MS: u64 = 60_000;
 /// A slot move that has waited this long counts as stuck. Short waits, for example for locks, are normal.
 const STUCK_MS: u64 = 5_000;
 /// Median write latency from which the slowest replica is a problem.
@@ -31,10 +33,11 @@ fn have(groups: &[&Group]) -> String {
 /// One problem for each reason why groups do not accept writes.
 pub(super) fn unavailable(view: &View<'_>) -> Vec<Problem> {
     type Describe = fn(&View<'_>, &[&Group]) -> Problem;
-    let reasons: [(GroupState, Describe); 5] = [
+    let reasons: [(GroupState, Describe); 6] = [
         (GroupState::NeedsForcedStart, needs_forced_start),
         (GroupState::NoMajority, no_majority),
         (GroupState::NoPrimary, no_primary),
+        (GroupState::NoQuorum, no_quorum),
         (GroupState::BelowMinimum, below_minimum),
         (GroupState::Waiting, waiting),
     ];
@@ -71,6 +74,12 @@ fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
     Problem::new("group-without-primary", Critical, what, effect)
 }
 
+fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
+    let what = format!("{} fewer ready replicas than the write quorum.", have(groups));
+    let effect = "Writes fail until more replicas answer. Eventual reads continue at the remaining replicas.";
+    Problem::new("no-quorum", Critical, what, effect).runbook("process-down")
+}
+
 fn below_minimum(_: &View<'_>, groups: &[&Group]) -> Problem {
     let what = format!(
         "{} fewer in-sync replicas than the setting min_in_sync requires.",
@@ -102,7 +111,11 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
     let same = |group: &&Group| (group.live_in_sync(), group.wanted) == (live, wanted);
     let least = if groups.iter().all(same) { "" } else { "as few as " };
     let what = format!("{} {least}{live} of {wanted} replicas in sync.", have(&groups));
-    let effect = "Writes continue, but one more failure can stop them.";
+    let has_spare = |group: &&Group| group.quorums.is_some_and(|of| group.live_in_sync() > of.write as usize);
+    let effect = match groups.iter().all(has_spare) {
+        true => "Writes continue, with fewer copies.",
+        false => "Writes continue, but one more failure can stop them.",
+    };
     Some(Problem::new("under-replicated", Warning, what, effect).about_groups(&groups))
 }
 
@@ -110,7 +123,7 @@ pub(super) fn under_replicated(view: &View<'_>) -> Option<Problem> {
 pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     let problem = |node: u64| {
         let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
-        let groups = matching(view, |group| lag(group) > LAG_MS)?;
+        let groups = matching(view, |group| group.quorums.is_none() && lag(group) > LAG_MS)?;
         let seconds = groups.iter().map(|group| lag(group)).max()? / 1000;
         let what = format!(
             "n{node} is {seconds} s behind in {}.",
@@ -122,6 +135,22 @@ pub(super) fn lagging(view: &View<'_>) -> Vec<Problem> {
     };
     let reachable = view.snapshot.nodes.iter().filter(|node| node.reachable);
     reachable.filter_map(|node| problem(node.id)).collect()
+}
+
+/// Nodes whose leaderless replicas have lacked writes for more than a minute, whether or not they answer.
+pub(super) fn repair_backlogs(view: &View<'_>) -> Vec<Problem> {
+    let problem = |node: u64| {
+        let lag = |group: &Group| group.replica(node).map_or(0, |replica| replica.lag_ms);
+        let groups = matching(view, |group| group.quorums.is_some() && lag(group) > BACKLOG_MS)?;
+        let replicas = groups.iter().filter_map(|group| group.replica(node));
+        let writes = counted(replicas.map(|replica| replica.lag_entries).sum(), "write");
+        let what = format!("n{node} lacks {writes} of {}.", group_names(&groups));
+        let effect =
+            "Its eventual reads return old values, and the other replicas cannot free the space of deleted keys.";
+        let problem = Problem::new("repair-backlog", Warning, what, effect);
+        Some(problem.about_groups(&groups).about_node(node))
+    };
+    view.snapshot.nodes.iter().filter_map(|node| problem(node.id)).collect()
 }
 
 /// Keyspaces whose scale makes no progress.

@@ -63,6 +63,23 @@ fn each_reason_for_rejected_writes_has_its_own_problem() {
 }
 
 #[test]
+fn a_leaderless_group_needs_its_write_quorum_and_no_primary() {
+    use fulcrum_common::wire::v1::{Role, status_response::Replica};
+    let problems = |change: fn(&mut [Replica])| {
+        let mut recording = Recording::healthy().with_leaderless();
+        change(&mut recording.status.groups[2].replicas);
+        ids(&recording.snapshot())
+    };
+    assert_eq!(problems(|_| {}), [""; 0]);
+    assert_eq!(problems(|all| all[0].reachable = false), ["under-replicated"]);
+    assert_eq!(problems(|all| all[0].lag_ms = 61_000), ["repair-backlog"]);
+    let catching_up = |all: &mut [Replica]| (all[0].reachable, all[1].role) = (false, Role::Learner.into());
+    assert_eq!(problems(catching_up), ["no-quorum"]);
+    let partitioned = |all: &mut [Replica]| (all[0].silent_ms, all[1].silent_ms) = (5_000, 5_000);
+    assert_eq!(problems(partitioned), ["no-quorum"]);
+}
+
+#[test]
 fn a_loss_is_a_problem_for_15_minutes_and_an_unknown_one_while_its_node_is_down() {
     let after = |mut recording: Recording, minutes: u64, lost| {
         let now = Recording::NOW_MS;

@@ -105,7 +105,7 @@ impl Options {
             mode_change: None,
             min_in_sync: match mode {
                 Mode::Sync | Mode::Raft | Mode::Paxos => 2,
-                Mode::Async => 1,
+                Mode::Async | Mode::Leaderless => 1,
             },
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(1000),

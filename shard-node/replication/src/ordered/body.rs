@@ -184,4 +184,9 @@ pub enum Body {
     /// Node to node: the heartbeats of idle groups, or their acknowledgements. The runner handles this message. A core
     /// ignores it.
     NodeHeartbeat(NodeHeartbeat),
+    /// An encoded message between the replicas of a `leaderless` group. Its header has only the sender's data id, and
+    /// the version of the sender's cluster map. An ordered core ignores it.
+    Leaderless(bytes::Bytes),
+    /// Like [`Body::Leaderless`], but the runner handles it. It confirms a step of a slot move.
+    MoveProbe(bytes::Bytes),
 }

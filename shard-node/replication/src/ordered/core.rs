@@ -263,7 +263,7 @@ impl OrderedReplica {
             Body::Vote { last } => self.on_vote(now, from, header, last, effects),
             Body::Fetch { last, epoch_starts } => self.on_fetch(now, from, last, &epoch_starts, effects),
             Body::Fetched { previous, entries } => self.on_fetched(now, from, header, previous, &entries, effects),
-            Body::NodeHeartbeat(_) => {}
+            Body::NodeHeartbeat(_) | Body::Leaderless(_) | Body::MoveProbe(_) => {}
         }
     }
 
@@ -361,8 +361,11 @@ impl OrderedReplica {
         // In `raft` and `paxos`, voting raises a replica's epoch without a new configuration. A configuration with a
         // lower epoch is therefore not rejected there.
         let is_voting = self.mode_of(&configuration).is_voting();
-        let fenced = configuration.epoch < self.hard.epoch && !is_voting && !planted!(self, DropFencing);
-        if configuration.version <= self.hard.configuration.version || fenced {
+        if configuration.version <= self.hard.configuration.version {
+            return;
+        }
+        self.forget_failed_elections(now, &configuration);
+        if configuration.epoch < self.hard.epoch && !is_voting && !planted!(self, DropFencing) {
             return;
         }
         self.review_forced_start(&configuration);

@@ -72,8 +72,9 @@ impl OrderedReplica {
         let (last, grace, heartbeat) = (self.log.last(), self.options.grace, self.options.heartbeat);
         let settled = self.commit == last.index && self.disk.persisted() == last.index;
         // In voting groups, a compare-and-swap in flight only copies the configuration to the metadata store, so the
-        // hand-over need not wait for it.
+        // hand-over need not wait for it. It waits for the outcome of a change to `sync`.
         let settled = settled && (self.changes.is_settled() || self.is_voting());
+        let settled = settled && !self.hard.configuration.leaving_votes;
         let Some(primary) = &mut self.primary else { return };
         let Some(hand_over) = &mut primary.hand_over else {
             return;

@@ -9,6 +9,7 @@
 //! | `sync` to `async` | a compare-and-swap |
 //! | `sync` to `raft` or `paxos` | a compare-and-swap; all members hold all committed entries, so each majority does |
 //! | between `raft` and `paxos` | like a change of the voters (`voting::voters`) |
+//! | `raft` or `paxos` to `sync` | all voters stop voting, then a compare-and-swap (`voting::to_sync`) |
 //!
 //! # Rules
 //! Golden scripts (`mode_N_*`) refer to these rules by number.
@@ -20,6 +21,12 @@
 //!   that were appended in `sync`. Commits wait until all members hold these entries, and a learner must hold them
 //!   before it joins.
 //! - Mode rule 5: a mode change request has no effect if its number is lower than that of the last change.
+//! - Mode rule 6: the primary of a voting group proposes `sync` only after all voters have acknowledged a configuration
+//!   with `leaving_votes`. Commits and the lease need all voters while that configuration is in force.
+//! - Mode rule 7: a voter with such a configuration neither votes nor campaigns, until it knows that the proposal can
+//!   no longer succeed.
+//! - Mode rule 8: after the primary has proposed `sync`, only a write of the record cancels the change.
+//! - Mode rule 9: epochs of failed elections do not count after a change to `sync`.
 
 use super::body::Body;
 use super::core::OrderedReplica;
@@ -41,7 +48,14 @@ impl OrderedReplica {
 
     /// The requested mode change. None if the group has already carried it out or cannot carry it out (mode rule 5).
     pub(super) fn pending_mode_change(&self) -> Option<ModeChange> {
-        let change = self.options.mode_change?;
+        let mut change = self.options.mode_change?;
+        if self.is_voting() && change.to == Mode::Async {
+            // A request for `async` always follows one for `sync`, which this group has missed.
+            change = ModeChange {
+                number: change.number.saturating_sub(1),
+                to: Mode::Sync,
+            };
+        }
         (change.number > self.mode_change_number() && self.mode().can_change_to(change.to)).then_some(change)
     }
 
@@ -61,7 +75,8 @@ impl OrderedReplica {
         let mut next = self.hard.configuration.clone();
         next.mode_change = Some(change);
         if change.to.is_voting() {
-            next.version = ConfigVersion::first_of(next.epoch);
+            // The group may have been in `raft` or `paxos` earlier in this epoch.
+            next.version = ConfigVersion::first_of(next.epoch).max(next.version.next());
         }
         if self.is_async() && !cancels {
             next.left_async_in = next.epoch;
@@ -70,7 +85,7 @@ impl OrderedReplica {
     }
 
     /// Whether all replicas are in the in-sync set, are responsive, and lack at most a few entries.
-    fn are_all_replicas_close(&self, now: Mono) -> bool {
+    pub(super) fn are_all_replicas_close(&self, now: Mono) -> bool {
         let Some(primary) = self.primary.as_ref().filter(|p| p.ready) else {
             return false;
         };
@@ -119,6 +134,11 @@ impl OrderedReplica {
             return true;
         }
         let is_behind = message.header.version > self.hard.configuration.version;
+        if !is_behind && self.hard.configuration.has_left_votes() && message.header.epoch > self.hard.epoch {
+            // The sender's epoch comes from a failed election (mode rule 9).
+            self.send_configuration(now, from, effects);
+            return false;
+        }
         match (is_behind, &message.body) {
             (true, Body::Stale { .. }) => true,
             // The replica that is behind sends its old configuration, and the other one answers with the new one.

@@ -36,6 +36,9 @@ macro_rules! bugs {
 }
 
 #[cfg(feature = "planted-bugs")]
+pub(crate) use bugs;
+
+#[cfg(feature = "planted-bugs")]
 bugs! {
     /// Replicas accept messages of older epochs.
     DropFencing,
@@ -119,4 +122,12 @@ bugs! {
     ReplaceInOneStep,
     /// `paxos`: the winner of an election starts to lead without first asking its voters for the entries that it lacks.
     LeadWithLess,
+    /// `raft` to `sync`: a frozen voter votes and campaigns.
+    VoteWhileFrozen,
+    /// `raft` to `sync`: the primary proposes `sync` when only a majority is frozen.
+    LeaveVotesWithMajority,
+    /// `raft` to `sync`: the primary proposes `sync` on a newer record, although a voter has cancelled the change.
+    LeaveVotesAfterCancel,
+    /// `raft` to `sync`: the primary returns to majorities although its compare-and-swap can still succeed.
+    WithdrawProposedChange,
 }

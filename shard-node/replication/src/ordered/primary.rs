@@ -5,6 +5,7 @@ use super::hand_over::HandOver;
 use super::pace::Pace;
 use super::progress::{Flow, PeerProgress};
 use super::reads::WaitingRead;
+use super::voting::to_sync::ChangeToSync;
 use crate::contract::{Effect, PeerStatus, Proposal, ProposalError, ReadError};
 use fulcrum_types::{Entry, Index, LogPosition, Mono, NodeId, Now, Payload, ReplicatedTime};
 use std::collections::{BTreeMap, VecDeque};
@@ -76,6 +77,7 @@ pub(super) struct Primary {
     pub(super) barrier: Index,
     /// Whether this primary has raised `barrier` to protect entries in `async`.
     pub(super) has_protected: bool,
+    pub(super) to_sync: ChangeToSync,
 }
 
 impl Primary {
@@ -140,6 +142,7 @@ impl OrderedReplica {
             last_transfer: 0,
             barrier: noop,
             has_protected: false,
+            to_sync: ChangeToSync::default(),
         });
         self.tend_time(now);
         let entry = self.next_entry(now, Payload::Noop);

@@ -85,7 +85,7 @@ impl OrderedReplica {
             Mode::Sync => lacks_reported || (listed && !self.log.holds(theirs.committed)),
             // A voter can lack committed entries even with an intact disk, so the comparison proves nothing.
             // `may_have_reverted` protects elections instead.
-            Mode::Raft | Mode::Paxos => false,
+            Mode::Raft | Mode::Paxos | Mode::Leaderless => false,
         };
         if self.primary.is_none() && lacks && self.is_member_by(header) {
             self.give_up_data_id(effects);

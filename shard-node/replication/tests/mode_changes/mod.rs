@@ -1,5 +1,7 @@
 //! Schedules in which the mode of the group changes while faults occur. Nodes learn of each request at different times.
 
+mod to_sync;
+
 use super::world::Metadata;
 use super::world::checks::TRANSACTION_STEP;
 use super::{Simulation, variable};
@@ -16,7 +18,7 @@ impl Simulation {
                 self.rng.pick(&[Mode::Raft, Mode::Paxos]).unwrap_or(Mode::Raft)
             }
             Mode::Sync => Mode::Async,
-            Mode::Async => Mode::Sync,
+            Mode::Async | Mode::Leaderless => Mode::Sync,
             Mode::Raft => Mode::Paxos,
             Mode::Paxos => Mode::Raft,
         };
@@ -59,6 +61,11 @@ impl Simulation {
                 return Err(broken.clone());
             }
         }
+        self.finish_mode_change().map(|()| changes)
+    }
+
+    /// Repairs all faults. The group must then carry out the last request.
+    fn finish_mode_change(&mut self) -> Result<(), String> {
         for id in self.ids.clone() {
             self.world.send_map(id);
         }
@@ -67,7 +74,7 @@ impl Simulation {
         let [done, wanted] =
             [self.world.configuration.mode_change, self.world.options.mode_change].map(ModeChange::number_of);
         match done == wanted {
-            true => Ok(changes),
+            true => self.world.checks.broken.first().cloned().map_or(Ok(()), Err),
             false => Err(format!("the group is at mode change {done} of {wanted} after healing")),
         }
     }

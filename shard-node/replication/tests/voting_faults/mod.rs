@@ -103,7 +103,7 @@ impl Simulation {
     }
 
     /// Completes some of the pending writes of one disk.
-    fn persist_pending(&mut self) {
+    pub fn persist_pending(&mut self) {
         let nodes = self.world.nodes.values();
         let busy = nodes.filter(|n| !n.writes.is_empty() && !n.stalled && !n.slow);
         let busy: Vec<NodeId> = busy.map(|n| n.id).collect();
@@ -113,7 +113,7 @@ impl Simulation {
         }
     }
 
-    fn newest_primary(&self) -> Option<NodeId> {
+    pub fn newest_primary(&self) -> Option<NodeId> {
         let w = &self.world;
         let leads = |id: &NodeId| w.nodes[id].status(w.time).filter(|s| s.role == Role::Primary);
         let primaries = self.ids.iter().filter_map(|id| Some((leads(id)?.epoch, *id)));

@@ -2,7 +2,9 @@
 
 use super::World;
 use fulcrum_replication::{Answered, Input, LogChange, ReadId, ReadPermit, ReadWanted, Replica, Status};
-use fulcrum_types::{Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, NodeId, Payload};
+use fulcrum_types::{
+    ConfigVersion, Entry, Epoch, GroupConfiguration, Index, LossReports, Mode, ModeChange, NodeId, Payload,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -31,6 +33,10 @@ pub struct Checks {
     pub voter_changes: u64,
     pub fetches: u64,
     pub epochs_led: BTreeMap<Epoch, NodeId>,
+    /// For each change from `raft` or `paxos` to `sync`: its number, and the version of the last voting configuration.
+    pub left_votes: Vec<(u64, ConfigVersion)>,
+    /// Number of changes to `sync` that a frozen voter has cancelled.
+    pub cancelled_changes: u64,
 }
 
 impl Checks {
@@ -124,6 +130,35 @@ pub fn succession(mode: Mode, old: &GroupConfiguration, new: &GroupConfiguration
 }
 
 impl World {
+    /// Records that the metadata store takes over the elections. Every member must hold all committed entries.
+    pub fn leave_votes(&mut self, proposal: &GroupConfiguration) {
+        let number = ModeChange::number_of(proposal.mode_change);
+        self.checks.left_votes.push((number, proposal.version));
+        let committed = self.checks.history.last().map(|entry| entry.position);
+        for member in &proposal.in_sync {
+            let disk = &self.nodes[&member.node].durable;
+            if let Some(position) = committed.filter(|at| disk.data == member.data && !disk.holds(*at)) {
+                let node = member.node;
+                self.checks
+                    .fail(format!("the group changes to sync, but {node} lacks {position}"));
+            }
+        }
+        self.check_votes_ended();
+    }
+
+    /// Checks that votes produce no configuration after the one from which the metadata store took over.
+    pub fn check_votes_ended(&mut self) {
+        let Some((number, last)) = self.checks.left_votes.last().copied() else {
+            return;
+        };
+        let is_rival = |c: &GroupConfiguration| c.version > last && ModeChange::number_of(c.mode_change) < number;
+        let mut known = self.nodes.values().filter_map(|node| node.volatile.hard.as_ref());
+        if known.any(|hard| is_rival(&hard.configuration)) {
+            self.checks
+                .fail("the group still votes, although the metadata store has taken over".into());
+        }
+    }
+
     /// Records which acknowledged entries the primary lacks when its group leaves `async`.
     pub fn leave_async(&mut self, primary: NodeId) {
         let log = self.nodes[&primary].volatile.history_to(Index(u64::MAX));

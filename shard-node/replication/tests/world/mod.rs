@@ -157,6 +157,7 @@ impl World {
         self.note_change(id, &before, &after);
         self.apply(id);
         self.check_leases();
+        self.check_votes_ended();
     }
 
     fn note_change(&mut self, id: NodeId, before: &Status, after: &Status) {
@@ -294,6 +295,10 @@ impl World {
         if self.configuration.store_version() != expected {
             return CasOutcome::Lost(self.configuration.clone());
         }
+        if self.configuration.is_voting() && proposal.has_left_votes() {
+            self.leave_votes(&proposal);
+        }
+        self.checks.cancelled_changes += u64::from(proposal.leaving_votes && !self.configuration.leaving_votes);
         proposal = proposal.stored_in(expected.next());
         if let Some(broken) = checks::succession(
             self.configuration.mode(self.options.mode),

@@ -19,8 +19,9 @@ pub fn configuration(c: &GroupConfiguration) -> String {
     let mode = c
         .mode_change
         .map_or(String::new(), |change| format!(" mode={}", change.to));
+    let leaving_votes = if c.leaving_votes { " leaving_votes" } else { "" };
     format!(
-        "{} {} primary={primary} in_sync=[{}]{mode}",
+        "{} {} primary={primary} in_sync=[{}]{mode}{leaving_votes}",
         version(c.version),
         c.epoch,
         in_sync.join(" ")

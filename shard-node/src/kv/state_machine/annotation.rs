@@ -1,8 +1,8 @@
 //! Annotations of log entries: effects that the command of an entry does not show.
 //!
 //! A watch reads the log, not the state. It cannot evaluate a write's condition, because the state may have changed
-//! since the write. The state machine therefore records writes without effect, retries and expired values next to the
-//! entry. Most entries need no annotation and cost nothing.
+//! since the write. The state machine therefore records writes without effect, retries, expired values and the results
+//! of increments next to the entry. Most entries need no annotation and cost nothing.
 
 use super::value::ValueRecord;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -15,9 +15,11 @@ use fulcrum_types::{OwnershipChange, Version};
 pub(super) struct EntryAnnotation {
     /// The command had no effect, because it was a retry or was rejected.
     pub(super) nothing: bool,
-    /// Indexes, within the entry, of the writes that had no effect: the condition failed, or there was nothing to
-    /// delete.
+    /// Indexes, within the entry, of the writes that had no effect: the condition failed, there was nothing to
+    /// delete, or an increment was impossible.
     pub(super) unchanged: Vec<u32>,
+    /// Increments that took effect, in order: the index of the write within the entry, and the key's new record.
+    pub(super) incremented: Vec<(u32, ValueRecord)>,
     /// Writes that replaced an expired value: the index of the write within the entry, and the version of the expired
     /// value.
     pub(super) upon_expired: Vec<(u32, Version)>,
@@ -50,12 +52,14 @@ mod tag {
     pub(super) const BECAME: u8 = 5;
     pub(super) const OWNERSHIP: u8 = 6;
     pub(super) const SLOTS_RESET: u8 = 7;
+    pub(super) const INCREMENTED: u8 = 8;
 }
 
 impl EntryAnnotation {
     pub(super) fn is_empty(&self) -> bool {
         !self.nothing
             && self.unchanged.is_empty()
+            && self.incremented.is_empty()
             && self.upon_expired.is_empty()
             && self.expired.is_empty()
             && self.became.is_empty()
@@ -71,6 +75,11 @@ impl EntryAnnotation {
         for op in &self.unchanged {
             buffer.put_u8(tag::UNCHANGED);
             put_varint(&mut buffer, u64::from(*op));
+        }
+        for (op, record) in &self.incremented {
+            buffer.put_u8(tag::INCREMENTED);
+            put_varint(&mut buffer, u64::from(*op));
+            put_bytes(&mut buffer, &record.encode());
         }
         for (op, version) in &self.upon_expired {
             buffer.put_u8(tag::UPON_EXPIRED);
@@ -109,6 +118,11 @@ impl EntryAnnotation {
             match decoder.u8()? {
                 tag::NOTHING => annotation.nothing = true,
                 tag::UNCHANGED => annotation.unchanged.push(number(&mut decoder)?),
+                tag::INCREMENTED => {
+                    let op = number(&mut decoder)?;
+                    let record = ValueRecord::decode(decoder.bytes()?)?;
+                    annotation.incremented.push((op, record));
+                }
                 tag::UPON_EXPIRED => {
                     let op = number(&mut decoder)?;
                     annotation.upon_expired.push((op, Version(decoder.varint()?)));
@@ -151,6 +165,16 @@ mod tests {
                 sealed_at: Default::default(),
             })),
             unchanged: vec![0, 1023],
+            incremented: vec![(
+                2,
+                ValueRecord {
+                    version: Version(9),
+                    content: Content::Value {
+                        value: Bytes::from_static(b"-1"),
+                        expires_at_ms: 5,
+                    },
+                },
+            )],
             upon_expired: vec![(3, Version(u64::MAX))],
             expired: vec![(Bytes::from_static(b"k"), Version(7)), (Bytes::new(), Version(0))],
             became: vec![

@@ -37,7 +37,7 @@ impl Entry {
 }
 
 /// Cache of encoded records by key. An empty record means that the store has no record for the key.
-pub(super) struct Cache {
+pub(crate) struct Cache {
     young: HashTable<Entry>,
     old: HashTable<Entry>,
     /// Has a random seed, so that clients cannot predict collisions.
@@ -49,7 +49,7 @@ pub(super) struct Cache {
 
 impl Cache {
     /// Creates a cache of approximately `bytes`. Zero disables it.
-    pub(super) fn new(bytes: usize) -> Self {
+    pub(crate) fn new(bytes: usize) -> Self {
         Cache {
             young: HashTable::new(),
             old: HashTable::new(),
@@ -61,7 +61,7 @@ impl Cache {
 
     /// Changes the size limit. If the young generation exceeds the new limit, it becomes the old generation, and the
     /// previous old generation is dropped.
-    pub(super) fn resize(&mut self, bytes: usize) {
+    pub(crate) fn resize(&mut self, bytes: usize) {
         self.budget = bytes / 2;
         if self.young_bytes > self.budget {
             self.age();
@@ -74,7 +74,7 @@ impl Cache {
     }
 
     /// Calls `read` with the record of a key, if the key is cached.
-    pub(super) fn get<T>(&mut self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
+    pub(crate) fn get<T>(&mut self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let hash = self.hasher.hash_one(key);
         if let Some(entry) = self.young.find(hash, |entry| entry.is_of(key)) {
             return Some(read(entry.record()));
@@ -97,7 +97,7 @@ impl Cache {
     }
 
     /// Adds the record of a key that is not cached.
-    pub(super) fn insert(&mut self, key: &[u8], record: &[u8]) {
+    pub(crate) fn insert(&mut self, key: &[u8], record: &[u8]) {
         if key.len() + record.len() + ENTRY_BYTES <= self.budget / 8 {
             self.add(Entry {
                 hash: self.hasher.hash_one(key),
@@ -116,7 +116,7 @@ impl Cache {
     }
 
     /// Updates the record of a key after a write, but only if the key is cached.
-    pub(super) fn update(&mut self, key: &[u8], record: &[u8]) {
+    pub(crate) fn update(&mut self, key: &[u8], record: &[u8]) {
         let found = self.young.find_mut(self.hasher.hash_one(key), |entry| entry.is_of(key));
         if let Some(entry) = found.filter(|entry| entry.record().len() == record.len()) {
             entry.bytes[key.len()..].copy_from_slice(record);

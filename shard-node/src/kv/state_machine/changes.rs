@@ -5,7 +5,7 @@
 //! the transaction, because they become visible there. That entry's annotation contains the writes.
 
 use super::annotation::{Became, EntryAnnotation};
-use super::value::Content;
+use super::value::{Content, ValueRecord};
 use super::{Command, CommandError, VersionBases};
 use crate::storage::Noted;
 use bytes::Bytes;
@@ -67,11 +67,16 @@ struct Made<'a> {
 
 impl Made<'_> {
     fn writes(&mut self, ops: Vec<WriteOp>, version: Version, annotation: &EntryAnnotation) {
+        let mut incremented = annotation.incremented.iter().peekable();
         for (number, op) in (0u32..).zip(ops) {
             for (_, version) in annotation.upon_expired.iter().filter(|(op, _)| *op == number) {
                 self.push(op.key.clone(), ChangeKind::Expire { version: *version });
             }
             if annotation.unchanged.contains(&number) {
+                continue;
+            }
+            if let Some((_, record)) = incremented.next_if(|(op, _)| *op == number) {
+                self.record(op.key, record.clone());
                 continue;
             }
             let kind = match op.mutation.value() {
@@ -95,7 +100,12 @@ impl Made<'_> {
         if let Some(version) = upon_expired {
             self.push(key.clone(), ChangeKind::Expire { version });
         }
-        let Some(record) = record else { return };
+        if let Some(record) = record {
+            self.record(key, record);
+        }
+    }
+
+    fn record(&mut self, key: Bytes, record: ValueRecord) {
         let version = record.version;
         let kind = match record.content {
             Content::Value { value, expires_at_ms } => ChangeKind::Put(Versioned {

@@ -40,10 +40,12 @@ mod versions;
 mod writes;
 
 pub use applied::Applied;
+pub(crate) use cache::Cache;
 pub use changes::{changes_of, ownership_change_of, resets_slots};
 pub(crate) use cut::page;
 pub use fulcrum_common::record::command::{Command, CommandError, encode_writes};
 pub(super) use moves::check_records;
+pub(crate) use moves::{plain_values, put_plain_value};
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};
@@ -54,7 +56,6 @@ use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, 
 use annotation::EntryAnnotation;
 use applied::size_of;
 use bytes::Bytes;
-use cache::Cache;
 use fulcrum_common::key::Partitioning;
 use fulcrum_common::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
 use fulcrum_types::{

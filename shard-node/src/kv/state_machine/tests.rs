@@ -2,6 +2,7 @@
 
 mod changes;
 mod coalesced;
+mod increments;
 mod moves;
 mod transactions;
 
@@ -90,6 +91,7 @@ fn put_if(key: &'static str, value: &'static str, condition: Condition) -> Write
         key: key.into(),
         condition,
         mutation: Mutation::put(value),
+        context: Default::default(),
     }
 }
 
@@ -102,11 +104,16 @@ fn put_for(key: &'static str, value: &'static str, ms: u64) -> WriteOp {
             value: value.into(),
             ttl,
         },
+        context: Default::default(),
     }
 }
 
 fn delete(key: &'static str) -> WriteOp {
     WriteOp::new(key, Mutation::Delete)
+}
+
+fn increment(key: &'static str, by: i64) -> WriteOp {
+    WriteOp::new(key, Mutation::Increment { by })
 }
 
 fn request(sequence: u64, issued_at_ms: u64, low_water: u64) -> Option<IdempotencyKey> {

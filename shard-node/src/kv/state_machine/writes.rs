@@ -6,7 +6,7 @@ use super::value::{Content, ValueRecord};
 use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine, holds};
 use crate::storage::{StorageError, Store};
 use fulcrum_common::key::slot_of;
-use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
+use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, Versioned, WriteOp, WriteOutcome};
 use std::collections::{BTreeMap, VecDeque};
 
 impl StateMachine {
@@ -123,6 +123,11 @@ impl StateMachine {
                 current: current.map(|v| v.version),
             });
         }
+        let (content, outcome) = effect_of(&op.mutation, current.as_ref(), moment);
+        let Some(content) = content else {
+            self.annotation.unchanged.push(number);
+            return Ok(outcome);
+        };
         if let Some(version) = expired {
             // The expired value was not removed yet, and this write replaces it. Record the expiry for watches.
             self.annotation.upon_expired.push((number, version));
@@ -131,44 +136,68 @@ impl StateMachine {
             self.annotation.unchanged.push(number);
         }
         self.touch(store, &op.key, changed, version);
-        match op.mutation.value() {
-            Some(value) => {
-                let expires_at_ms = op.mutation.expires_at_ms(now.0);
-                let content = Content::Value {
-                    value: value.clone(),
-                    expires_at_ms,
-                };
-                self.write_record(store, &op.key, replaced, &ValueRecord { version, content });
-                if expires_at_ms != 0 {
-                    self.schedule(store, expires_at_ms, &op.key, version);
-                }
-            }
-            None => self.bury(store, &op.key, replaced, version, now),
+        let Content::Value { expires_at_ms, .. } = content else {
+            self.bury(store, &op.key, replaced, version, now);
+            return Ok(outcome);
+        };
+        let record = ValueRecord { version, content };
+        self.write_record(store, &op.key, replaced, &record);
+        if expires_at_ms != 0 {
+            self.schedule(store, expires_at_ms, &op.key, version);
         }
-        Ok(WriteOutcome::Applied {
-            version,
-            existed: current.is_some(),
-        })
+        if op.is_increment() {
+            self.annotation.incremented.push((number, record));
+        }
+        Ok(outcome)
     }
 
     /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
     /// covers the request's writes in this group.
     pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
+        // The request may have been applied while its slot was in a leaderless group, or before that.
+        let unknown = match key.issued_at_ms < self.ownership.outcomes_since.0 {
+            true => RecordedOutcome::Expired,
+            false => RecordedOutcome::NotSeen,
+        };
         let mut recorded = match self
             .retries
             .look_up(store, self.place(), &self.limits, key, self.applied.time)?
         {
             Seen::Before(recorded) => recorded,
-            Seen::New => return Ok(RecordedOutcome::NotSeen),
+            Seen::New => return Ok(unknown),
             Seen::Rejected(_) => return Ok(RecordedOutcome::Expired),
         };
         if let Some(owned) = self.owned_slots() {
             if recorded.iter().all(|(written, _)| *written != slot) {
-                return Ok(RecordedOutcome::NotSeen);
+                return Ok(unknown);
             }
             recorded.retain(|(written, _)| owned.contains(*written));
         }
         Ok(RecordedOutcome::Known(without_slots(recorded)))
+    }
+}
+
+/// Returns the new content of a key that has the value `current`, and the outcome of the write. The content is `None`
+/// if the key does not change. An increment keeps the expiry time of the value.
+fn effect_of(mutation: &Mutation, current: Option<&Versioned>, moment: Moment) -> (Option<Content>, WriteOutcome) {
+    let version = moment.version;
+    let Mutation::Increment { by } = *mutation else {
+        let content = mutation.value().map_or(Content::Tombstone, |value| Content::Value {
+            value: value.clone(),
+            expires_at_ms: mutation.expires_at_ms(moment.time.0),
+        });
+        let existed = current.is_some();
+        return (Some(content), WriteOutcome::Applied { version, existed });
+    };
+    match Mutation::add_to_counter(current.map(|current| &current.value[..]), by) {
+        Ok(value) => {
+            let content = Content::Value {
+                value: value.to_string().into(),
+                expires_at_ms: current.map_or(0, |current| current.expires_at_ms),
+            };
+            (Some(content), WriteOutcome::Incremented { version, value })
+        }
+        Err(outcome) => (None, outcome),
     }
 }
 

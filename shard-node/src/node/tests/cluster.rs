@@ -4,6 +4,7 @@
 mod cuts;
 mod expiry;
 mod failovers;
+mod leaderless;
 mod quiescence;
 mod readiness;
 mod transactions;

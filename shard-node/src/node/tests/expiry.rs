@@ -36,6 +36,7 @@ fn brief_values(count: usize) -> Bench {
             value: Bytes::from_static(b"v"),
             ttl: Some(Duration::from_millis(500)),
         },
+        context: Default::default(),
     };
     let ops: Vec<WriteOp> = (0..count).map(brief).collect();
     bench.effects(

@@ -251,6 +251,8 @@ pub(super) fn get(key: &'static str, level: Level, acceptable: Vec<Level>) -> Op
         acceptable,
         seen: None,
         query,
+        quorum: 0,
+        seen_clock: Default::default(),
     })
 }
 

@@ -6,6 +6,7 @@ mod cluster;
 mod disk;
 mod expiry;
 mod fake;
+mod moves;
 mod reads;
 mod snapshots;
 mod two_groups;

@@ -318,6 +318,7 @@ fn a_write_of_a_session_with_lost_history_is_rejected() {
             idempotency: None,
             seen: Some(position),
             ops: vec![put("a", "2")],
+            quorum: 0,
         }])
     };
     bench.script(|_, _| Vec::new());
@@ -342,6 +343,7 @@ fn an_invalid_coalesced_write_fails_the_whole_request() {
         idempotency: None,
         seen,
         ops: vec![put(key, "2")],
+        quorum: 0,
     };
     bench.script(|_, _| Vec::new());
     let lost = position(1, 9);
@@ -389,6 +391,7 @@ fn a_session_of_another_history_delays_no_other_request() {
         idempotency: None,
         seen,
         ops: vec![put(key, "2")],
+        quorum: 0,
     };
     let coalesced = Operation::Write(vec![request("a", None), request("b", Some(seen))]);
     bench.ask(1, 20, coalesced);
@@ -399,6 +402,7 @@ fn a_session_of_another_history_delays_no_other_request() {
             idempotency: None,
             seen: Some(seen),
             ops: vec![put("b", "2")],
+            quorum: 0,
         }]),
     );
     bench.iterate(1);

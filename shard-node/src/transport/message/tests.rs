@@ -69,6 +69,7 @@ fn bodies() -> Vec<Body> {
             to: fulcrum_types::Mode::Paxos,
         }),
         left_async_in: Epoch(3),
+        leaving_votes: true,
         ..configuration.clone()
     };
     let meta = SnapshotMeta {
@@ -157,6 +158,8 @@ fn bodies() -> Vec<Body> {
             last: at(1, 2),
             given_up_at: Mono(3),
         },
+        Body::MoveProbe(Bytes::from_static(b"encoded by the runner")),
+        Body::Leaderless(Bytes::from_static(b"encoded by the core")),
         Body::NodeHeartbeat(NodeHeartbeat {
             is_acknowledgement: true,
             clock: Mono(7),

@@ -6,9 +6,12 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`sandbox`] runs the processes, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod leaderless;
+pub(crate) mod repair;
 pub(crate) mod scale;
 
 mod driver;
+mod processes;
 mod report;
 mod sandbox;
 mod work;
@@ -27,6 +30,7 @@ use driver::{Sample, Turn};
 use etcd::Etcd;
 use fulcrum::Fulcrum;
 use postgres::Postgres;
+use processes::Processes;
 use redis::Redis;
 use report::{CaseResult, Report};
 use sandbox::{Program, Sandbox};
@@ -80,6 +84,19 @@ pub(crate) fn run(plan: Plan, options: &ClusterOptions, json: bool) -> Result<()
         print!("{report}");
     }
     Ok(())
+}
+
+/// Runs a scenario on the processes of a new cluster. Stops all servers and removes their data before it returns.
+fn with_processes<T>(
+    options: &ClusterOptions,
+    nodes: u32,
+    scenario: impl AsyncFnOnce(&Sandbox, &mut Processes) -> Result<T>,
+) -> Result<T> {
+    let run = until_signal(async |sandbox: &Sandbox| {
+        let mut processes = Processes::start(sandbox, options, nodes).await?;
+        scenario(sandbox, &mut processes).await
+    });
+    LocalSet::new().block_on(&crate::runtime()?, run)
 }
 
 /// Runs a scenario in a new sandbox. Turns a signal into an error, so that the servers and the sandbox are dropped.

@@ -1,5 +1,6 @@
 //! Builds the simulation plan for the cluster in which a conformance scenario runs.
 
+use super::Scenario;
 use super::stage::{KEYSPACE, KEYSPACE_NAME};
 use crate::sim::metadata::MetadataQuality;
 use crate::sim::plan::{GroupPlan, Load, Plan, PlanOptions, Profile};
@@ -14,7 +15,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Returns the plan of a cluster without random faults. All groups belong to one keyspace.
-pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
+pub(super) fn plan(mode: Mode, seed: u64, scenario: &Scenario) -> Plan {
+    let groups = scenario.groups;
     let calm = PlanOptions {
         mode: Some(mode),
         profile: Profile::Calm,
@@ -30,10 +32,14 @@ pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
     // is being replaced.
     let largest = placed.iter().map(Vec::len).max().unwrap_or(1);
     let factor = (largest - 1) / 2 * 2 + 1;
-    let keyspace = KeyspaceOptions {
+    let mut keyspace = KeyspaceOptions {
         groups: groups.len() as u32,
         ..KeyspaceOptions::of(mode, factor as u32)
     };
+    if let Some(chosen) = scenario.leaderless {
+        keyspace.replication_factor = largest as u32;
+        (keyspace.conflicts, keyspace.write_quorum, keyspace.read_quorum) = chosen;
+    }
     let options = Options {
         min_in_sync: keyspace.min_in_sync as usize,
         ..Options::new(GroupId::ZERO, NodeId::ZERO, mode)
@@ -61,6 +67,7 @@ pub(super) fn plan(mode: Mode, seed: u64, groups: &[&[u64]]) -> Plan {
             .collect(),
         nodes: nodes.into_iter().collect(),
         transactions: Some(one_coordinator(seed)),
+        leaderless: None,
         map,
         options,
         ..drawn

@@ -6,13 +6,14 @@
 
 mod cluster;
 mod failovers;
+mod leaderless;
 mod partitions;
 mod stage;
 mod timing;
 mod transactions;
 mod words;
 
-use fulcrum_types::Mode;
+use fulcrum_types::{Conflicts, Mode};
 use stage::Stage;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -36,6 +37,8 @@ pub struct Scenario {
     pub title: &'static str,
     /// The nodes of each group.
     groups: &'static [&'static [u64]],
+    /// The conflict option, W and R, if the scenario is for the mode `leaderless`.
+    leaderless: Option<(Conflicts, u32, u32)>,
     script: fn(&mut Stage) -> Outcome,
 }
 
@@ -49,99 +52,118 @@ pub struct Played {
 
 const THREE: &[&[u64]] = &[&[1, 2, 3]];
 
-/// All scenarios.
-pub static ALL: [Scenario; 13] = [
+/// The scenarios of the ordered modes.
+static ORDERED: [Scenario; 13] = [
     Scenario {
         id: "lost-tail",
         title: "a failover loses an acknowledged write",
         groups: THREE,
+        leaderless: None,
         script: failovers::lost_tail,
     },
     Scenario {
         id: "old-value",
         title: "after a failover, a client reads an older value than another client before",
         groups: THREE,
+        leaderless: None,
         script: failovers::old_value,
     },
     Scenario {
         id: "store-outage",
         title: "the primary crashes while the metadata store is down",
         groups: THREE,
+        leaderless: None,
         script: failovers::store_outage,
     },
     Scenario {
         id: "two-of-four",
         title: "two of four replicas crash",
         groups: &[&[1, 2, 3, 4]],
+        leaderless: None,
         script: failovers::two_of_four,
     },
     Scenario {
         id: "late-votes",
         title: "an adversary delays every vote until its election is over",
         groups: THREE,
+        leaderless: None,
         script: failovers::late_votes,
     },
     Scenario {
         id: "stale-read",
         title: "an eventual read returns an old value",
         groups: THREE,
+        leaderless: None,
         script: partitions::stale_read,
     },
     Scenario {
         id: "minority-side",
         title: "clients write on both sides of a partition",
         groups: THREE,
+        leaderless: None,
         script: partitions::minority_side,
     },
     Scenario {
         id: "partial-links",
         title: "only one replica reaches the others, and it lacks the last write",
         groups: &[&[1, 2, 3, 4, 5]],
+        leaderless: None,
         script: partitions::partial_links,
     },
     Scenario {
         id: "slow-replica",
         title: "a backup stops responding",
         groups: THREE,
+        leaderless: None,
         script: timing::slow_replica,
     },
     Scenario {
         id: "slow-clock",
         title: "the clock of a partitioned primary is slower than the drift bound allows",
         groups: THREE,
+        leaderless: None,
         script: timing::slow_clock,
     },
     Scenario {
         id: "txn-rejected",
         title: "a client commits a transaction",
         groups: THREE,
+        leaderless: None,
         script: transactions::txn_rejected,
     },
     Scenario {
         id: "blocked-2pc",
         title: "the coordinator crashes, and the home group cannot be reached",
         groups: &[&[1, 2, 3], &[4, 5, 6]],
+        leaderless: None,
         script: transactions::blocked_2pc,
     },
     Scenario {
         id: "phantom",
         title: "a key appears in a range that a transaction has scanned",
         groups: &[&[1, 2, 3], &[1, 2, 3]],
+        leaderless: None,
         script: transactions::phantom,
     },
 ];
 
-/// Returns the scenario with this id.
+/// Returns the scenarios that can run in a mode. Some ids name an ordered and a leaderless scenario.
 #[must_use]
-pub fn find(id: &str) -> Option<&'static Scenario> {
-    ALL.iter().find(|scenario| scenario.id == id)
+pub fn of(mode: Mode) -> &'static [Scenario] {
+    if mode.is_ordered() { &ORDERED } else { &leaderless::ALL }
+}
+
+/// Returns the scenario with this id for a mode.
+#[must_use]
+pub fn find(id: &str, mode: Mode) -> Option<&'static Scenario> {
+    of(mode).iter().find(|scenario| scenario.id == id)
 }
 
 impl Scenario {
     /// Plays the scenario in a new cluster.
     #[must_use]
     pub fn play(&self, mode: Mode, seed: u64) -> Played {
-        let mut stage = Stage::new(mode, seed, self.groups);
+        let mut stage = Stage::new(mode, seed, self);
         let ended = catch_unwind(AssertUnwindSafe(|| {
             stage.start()?;
             (self.script)(&mut stage)

@@ -5,7 +5,7 @@
 
 use super::cluster::plan;
 use super::words::{error_in_words, in_words, value_in_words, write_in_words};
-use super::{Anomaly, Outcome};
+use super::{Anomaly, Outcome, Scenario};
 use crate::conformance::matrix::{WIDTH, wrap};
 use crate::planted::PlantedBug;
 use crate::sim::network::Endpoint;
@@ -16,8 +16,7 @@ use bytes::Bytes;
 use fulcrum_two_phase::Reply;
 use fulcrum_types::{
     Answer, Answered, CommitRequest, ErrorAction, InKeyspace, KeyWrite, KeyspaceId, Level, LogPosition, Mode, Mutation,
-    NodeId, Operation, Participant, Priority, Query, ReadRequest, Receipt, RequestError, TransactionId, WriteOp,
-    WriteRequest,
+    NodeId, Operation, Priority, Query, ReadRequest, Receipt, RequestError, TransactionId, WriteOp, WriteRequest,
 };
 
 pub(super) const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -35,14 +34,14 @@ pub(super) type Response = Result<Answered, RequestError>;
 /// The cluster of a scenario, and what it has printed so far.
 pub(super) struct Stage {
     pub(super) world: World,
-    lines: Vec<String>,
+    pub(super) lines: Vec<String>,
     transactions: u64,
 }
 
 impl Stage {
-    /// Creates a cluster whose machines are about to start. `groups` lists the nodes of each group.
-    pub(super) fn new(mode: Mode, seed: u64, groups: &[&[u64]]) -> Self {
-        let mut world = World::new(plan(mode, seed, groups), PlantedBug::default(), false);
+    /// Creates a cluster whose machines are about to start.
+    pub(super) fn new(mode: Mode, seed: u64, scenario: &Scenario) -> Self {
+        let mut world = World::new(plan(mode, seed, scenario), PlantedBug::default(), false);
         world.load = false;
         world.transactions.group_calls.ignorance = 0;
         world.begin();
@@ -56,6 +55,9 @@ impl Stage {
     /// Waits until all replicas are in sync, and writes the first value.
     pub(super) fn start(&mut self) -> Result<(), String> {
         self.world.wait("start", RECOVERED_WITHIN, World::is_settled);
+        if !self.world.plan.mode.is_ordered() {
+            return self.start_leaderless();
+        }
         let primary = self.primary()?;
         for group in &self.world.plan.groups {
             let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
@@ -98,7 +100,7 @@ impl Stage {
     }
 
     /// Prints a request that began at `since`, and its response.
-    fn report(&mut self, since: Time, request: &str, response: &str) {
+    pub(super) fn report(&mut self, since: Time, request: &str, response: &str) {
         self.say_at(since, request);
         let lines = wrap(response, WIDTH - 14).into_iter();
         self.lines.extend(lines.map(|line| " ".repeat(14) + &line));
@@ -222,14 +224,12 @@ impl Stage {
     }
 
     fn send(&mut self, group: usize, node: NodeId, operation: Operation, timeout: Time) -> Response {
-        let to = Participant::new(KEYSPACE, self.world.plan.groups[group].group);
-        let response = self.world.ask_replica_from_script((to, node), operation, timeout);
-        let reason = "the simulation has stopped".to_owned();
-        response.unwrap_or(Err(RequestError::Unknown { reason }))
+        let group = self.world.plan.groups[group].group;
+        self.world.ask_node(node, group, operation, timeout)
     }
 
     /// Sends a request, and repeats it after each retryable error.
-    fn insist(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
+    pub(super) fn insist(&mut self, group: usize, node: NodeId, operation: &Operation) -> Response {
         let due = self.world.now + RECOVERED_WITHIN;
         loop {
             let response = self.send(group, node, operation.clone(), due - self.world.now);

@@ -11,10 +11,10 @@ use std::time::Duration;
 const WRITES_FOR: Time = 3 * SEC;
 /// A write that takes longer than this counts as delayed. The limit is half the time after which a silent backup is
 /// removed from the in-sync set.
-const DELAYED_ABOVE: Time = 500 * MS;
+pub(super) const DELAYED_ABOVE: Time = 500 * MS;
 /// Rate error of the slow clock, in ppm: it runs at a tenth of normal speed. The drift bound allows only 10,000 ppm
 /// between two clocks.
-const SLOW_PPM: i64 = -900_000;
+pub(super) const SLOW_PPM: i64 = -900_000;
 
 /// A backup is paused, as by SIGSTOP, while a client writes.
 pub(super) fn slow_replica(stage: &mut Stage) -> Outcome {

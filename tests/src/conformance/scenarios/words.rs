@@ -20,6 +20,14 @@ pub(super) fn value_in_words(answer: &Answer) -> String {
             Some(Some(value)) => value.value.escape_ascii().to_string(),
             _ => "no value".to_owned(),
         },
+        Answer::Objects(objects) => {
+            let values = objects.iter().take(1).flat_map(|object| &object.values);
+            let values: Vec<String> = values.map(|one| one.value.escape_ascii().to_string()).collect();
+            match values.is_empty() {
+                true => "no value".to_owned(),
+                false => values.join(" and "),
+            }
+        }
         Answer::Rows { rows, .. } => format!("{} keys", rows.len()),
         other => format!("{other:?}"),
     }
@@ -31,21 +39,22 @@ pub(super) fn in_words(response: &Response) -> String {
         Ok(answered) => answered,
         Err(error) => return error_in_words(error),
     };
+    let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();
+    let nodes = nodes.join(" ");
     if let Answer::Written(_) = answer {
-        let nodes: Vec<String> = receipt.acknowledged_by.iter().map(ToString::to_string).collect();
-        return format!(
-            "applied; receipt: entry {}, on disk at {}",
-            receipt.position(),
-            nodes.join(" ")
-        );
+        return match receipt.mode.is_ordered() {
+            true => format!("applied; receipt: entry {}, on disk at {nodes}", receipt.position()),
+            false => format!("applied; receipt: on disk at {nodes}"),
+        };
     }
     let staleness = match receipt.staleness {
         Some(bound) => format!("at most {} ms old ({})", bound.as_millis(), receipt.basis.name()),
         None => "of unknown age".to_owned(),
     };
     let (value, achieved, role) = (value_in_words(answer), receipt.achieved, receipt.role);
-    format!(
-        "{value}; receipt: {achieved}, {staleness}, by {role} {}",
-        receipt.replica
-    )
+    let by = match receipt.mode.is_ordered() {
+        true => format!("{role} {}", receipt.replica),
+        false => nodes,
+    };
+    format!("{value}; receipt: {achieved}, {staleness}, by {by}")
 }

@@ -119,6 +119,7 @@ impl Batches {
             key,
             condition,
             mutation,
+            context: Default::default(),
         }
     }
 
@@ -169,6 +170,7 @@ impl World {
                 idempotency: Some(key),
                 seen: None,
                 ops: ops.iter().map(|place| all[*place].clone()).collect(),
+                quorum: 0,
             };
             self.call_for_batch(
                 client,

@@ -173,6 +173,7 @@ impl RunningDriver {
             Effect::Store { change, .. } => {
                 return Some(match change {
                     MoveChange::Claim { .. } => "claim",
+                    MoveChange::Seal(_) => "seal in the map",
                     MoveChange::Decide(_) => "decide",
                     MoveChange::Cancel => "cancel",
                     MoveChange::Finish => "finish",
@@ -407,6 +408,7 @@ impl World {
         if map.change_move(keyspace, id, request.round, change) {
             self.record.reached(match change {
                 MoveChange::Claim { .. } => "move claimed",
+                MoveChange::Seal(_) => "batch sealed in the map",
                 MoveChange::Decide(_) => "batch decided",
                 MoveChange::Cancel => "move cancelled by its driver",
                 MoveChange::Finish if was_cancelled => CANCELLED,

@@ -201,6 +201,7 @@ impl JoinedLogs {
                 Ok(earlier.any(|(_, change)| version_of(change) == Some(*version)))
             }
             ServedAs::Write(WriteOutcome::ConditionFailed { .. }) => Ok(false),
+            ServedAs::Write(other) => Err(broken("moves (writes)", format!("a put or delete returned {other:?}"))),
         }
     }
 
@@ -353,6 +354,7 @@ impl World {
             let fits = match first {
                 Some(WriteOutcome::Applied { version, .. }) => versions == BTreeSet::from([*version]),
                 Some(WriteOutcome::ConditionFailed { .. }) => versions.is_empty(),
+                Some(_) => false,
                 None => versions.len() <= 1,
             };
             if !fits {

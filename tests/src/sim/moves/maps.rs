@@ -159,7 +159,7 @@ impl World {
     }
 
     /// Stores the next version of the map, and sends it to all processes.
-    pub(super) fn store_map(&mut self, map: ClusterMap, describe: impl FnOnce() -> String) {
+    pub(in crate::sim) fn store_map(&mut self, map: ClusterMap, describe: impl FnOnce() -> String) {
         // Maps and configurations are revisions of one store, and nodes compare their versions.
         let revisions = self.metadata.all().values().map(|stored| stored.store_version().0);
         let version = MapVersion(revisions.fold(map.version().0, u64::max) + 1);
@@ -224,7 +224,8 @@ impl World {
         if host.node.is_none() {
             return;
         }
-        for group in map.groups_on(node).filter(|group| before.keyspace_of(*group).is_none()) {
+        let is_new = |group: &GroupId| !before.replicas(*group).contains(&node);
+        for group in map.groups_on(node).filter(is_new) {
             self.queue
                 .at(self.now + MS, SimulationEvent::Lookup(node, host.boot, group));
         }

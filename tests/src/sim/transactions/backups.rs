@@ -21,7 +21,7 @@ use bytes::Bytes;
 use fulcrum_checker::bank::BankLog;
 use fulcrum_checker::{Element, Step as Did, Transaction, TransactionKey, TransactionLog, TransactionOutcome};
 use fulcrum_common::ClusterMap;
-use fulcrum_two_phase::cut::{Asks, Cutting, Unsettled, Verdicts};
+use fulcrum_two_phase::cut::{Asks, Cutting, Unsettled, Verdicts, is_partition};
 use fulcrum_types::{
     Answer, Answered, ClientId, Cut, CutAnswer, CutId, CutOperation, CutPage, CutStep, GroupId, Observed, Operation,
     Participant, RequestError, SlotSet, Versioned,
@@ -97,14 +97,8 @@ impl CutReadState {
     /// Returns whether exactly one snapshot holds each slot.
     fn holds_each_slot_once(&self, map: &ClusterMap) -> bool {
         map.keyspaces().keys().all(|keyspace| {
-            let sets = || {
-                self.slots
-                    .iter()
-                    .filter(|(at, _)| at.keyspace == *keyspace)
-                    .map(|(_, slots)| *slots)
-            };
-            let all = sets().fold(SlotSet::EMPTY, |all, slots| all | slots);
-            all == SlotSet::ALL && sets().map(|slots| slots.len()).sum::<usize>() == all.len()
+            let snapshots = self.slots.iter().filter(|(at, _)| at.keyspace == *keyspace);
+            is_partition(snapshots.map(|(_, slots)| *slots))
         })
     }
 }

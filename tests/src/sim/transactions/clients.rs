@@ -561,6 +561,7 @@ impl Client {
             key: item.key.key.clone(),
             condition: unchanged(seen),
             mutation: Mutation::Put { value, ttl: None },
+            context: Default::default(),
         };
         // Each write uses a new client id with the current issue time, so that its idempotency key is never rejected as
         // expired.
@@ -574,6 +575,7 @@ impl Client {
             idempotency: Some(idempotency),
             seen: self.session.groups.get(&item.at.group).copied(),
             ops: vec![op],
+            quorum: 0,
         }]));
         open.phase = Phase::Committing;
         self.again(now)

@@ -262,6 +262,7 @@ impl OrderedReplica {
             epoch,
             primary: Some(self.me.node),
             in_sync,
+            leaving_votes: false,
             ..c.clone()
         };
         self.compare_and_swap(now, proposal, effects);

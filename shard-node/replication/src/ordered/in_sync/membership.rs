@@ -201,7 +201,7 @@ impl OrderedReplica {
         let holds = match self.mode() {
             Mode::Sync => self.commit.max(primary.noop),
             Mode::Async => primary.barrier,
-            Mode::Raft | Mode::Paxos => primary.noop,
+            Mode::Raft | Mode::Paxos | Mode::Leaderless => primary.noop,
         };
         // The learner may join only if this primary's log still contains every entry that the learner lacks. After it
         // joins, it can become primary before it has received those entries. They are then lost, and this log is needed
@@ -229,7 +229,11 @@ impl OrderedReplica {
         proposal: GroupConfiguration,
         effects: &mut Vec<Effect>,
     ) {
-        let expected = self.record.as_ref().unwrap_or(&self.hard.configuration).store_version();
+        // A voting group writes on top of the newest record. A frozen one writes on the revision that it has named.
+        let c = &self.hard.configuration;
+        let uses_record = self.is_voting() && (!c.leaving_votes || self.has_newer_record());
+        let record = self.record.as_ref().filter(|_| uses_record);
+        let expected = record.unwrap_or(c).store_version();
         let (attempt, proposal) = self.changes.begin(now.mono, self.options.retry_after, proposal);
         effects.push(Effect::CompareAndSwap {
             attempt,

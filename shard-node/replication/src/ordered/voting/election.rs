@@ -84,6 +84,9 @@ impl OrderedReplica {
             // probe must not start another election.
             return;
         }
+        if self.is_frozen() && !planted!(self, VoteWhileFrozen) {
+            return self.cancel_change_to_sync(now, effects);
+        }
         let waits = now.mono < self.backup.election_timeout_until;
         if self.backup.campaign.election.is_some() && waits {
             self.request_votes(now, effects);
@@ -196,10 +199,12 @@ impl OrderedReplica {
             node: from,
             data: header.data,
         };
+        // A vote from before a change to `sync` can name an epoch that the group uses again (mode rule 9).
+        let is_current = header.mode_change == self.mode_change_number();
         let Some(election) = &mut self.backup.campaign.election else {
             return;
         };
-        if election.epoch != header.epoch {
+        if election.epoch != header.epoch || !is_current {
             return;
         }
         election.votes.retain(|(member, _)| *member != voter);
@@ -227,6 +232,7 @@ impl OrderedReplica {
             version: ConfigVersion::first_of(epoch),
             epoch,
             primary: Some(self.me.node),
+            leaving_votes: false,
             ..self.hard.configuration.clone()
         };
         self.won = epoch;
@@ -311,6 +317,7 @@ impl OrderedReplica {
         let behind = advanced(last) < advanced(self.log.last()) && !self.can_supply(now.mono, last);
         self.is_member()
             && self.is_healthy(now.mono)
+            && (!self.is_frozen() || planted!(self, VoteWhileFrozen))
             && (is_free || planted!(self, VoteDuringLease))
             && (!behind || planted!(self, VoteForBehind))
             && !self.may_have_reverted(now, last)

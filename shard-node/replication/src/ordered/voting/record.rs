@@ -2,9 +2,10 @@
 //!
 //! The record has two parts. Placement writes which nodes should hold a replica. The primary writes a copy of the
 //! group's configuration, so that routers find the primary and placement sees which replicas have caught up. No
-//! election, commit or read waits for the record. The copy is always a configuration that was in force, so a replica
-//! can adopt it as if a peer had sent it. The primary copies a configuration only after it has committed the no-op that
-//! follows the change (the barrier). Placement can therefore safely tell removed voters to delete their data.
+//! election, commit or read waits for the record, except during a change to `sync`. The copy is always a configuration
+//! that was in force, so a replica can adopt it as if a peer had sent it. The primary copies a configuration only after
+//! it has committed the no-op that follows the change (the barrier). Placement can therefore safely tell removed voters
+//! to delete their data.
 
 use crate::contract::{CasId, CasOutcome, Effect};
 use crate::ordered::core::OrderedReplica;
@@ -27,12 +28,16 @@ impl OrderedReplica {
         effects: &mut Vec<Effect>,
     ) {
         // A compare-and-swap that succeeds late is harmless. It stores a configuration that was in force, or creates
-        // the group.
+        // the group. A primary that has proposed `sync` remembers that itself (`to_sync`).
         self.changes.lost(attempt);
         match outcome {
             CasOutcome::Won(record) => {
-                if record.primary == Some(self.me.node) {
+                // A write that cancels a change to `sync` elects no primary. An earlier incarnation has led that epoch.
+                if record.primary == Some(self.me.node) && !record.leaving_votes {
                     self.won = self.won.max(record.epoch);
+                }
+                if let Some(primary) = &mut self.primary {
+                    primary.to_sync.store_accepted = Some(now.mono);
                 }
                 self.on_record(now, record, effects);
             }
@@ -48,15 +53,22 @@ impl OrderedReplica {
             .primary
             .as_ref()
             .is_some_and(|p| p.ready && self.commit >= p.barrier);
-        if !self.is_voting() || !settled || !self.changes.may_try(now.mono) {
+        let c = &self.hard.configuration;
+        let is_recorded = self.record.as_ref().is_some_and(|record| record.version >= c.version);
+        // A write would cancel a change to `sync`.
+        if self.is_voting() && settled && !is_recorded && !c.leaving_votes {
+            self.write_record(now, effects);
+        }
+    }
+
+    /// Copies the configuration to the metadata store, unless an earlier attempt is in flight or too recent.
+    pub(super) fn write_record(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        if !self.changes.may_try(now.mono) {
             return;
         }
         let Some(record) = &self.record else {
             return self.read_configuration(now, effects);
         };
-        if record.version >= self.hard.configuration.version {
-            return;
-        }
         let copy = GroupConfiguration {
             replicas: record.replicas.clone(),
             ..self.hard.configuration.clone()

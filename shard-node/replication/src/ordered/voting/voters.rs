@@ -18,6 +18,9 @@ impl OrderedReplica {
     /// in the metadata store.
     pub(in crate::ordered) fn tend_voters(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.note_lag(now.mono);
+        if self.hard.configuration.leaving_votes {
+            return self.continue_change_to_sync(now, effects);
+        }
         let Some(primary) = &self.primary else { return };
         let is_settled = self.commit >= primary.barrier || planted!(self, ChangeTooSoon);
         if !primary.ready || !is_settled || primary.hand_over.is_some() || !self.is_healthy(now.mono) {
@@ -26,10 +29,11 @@ impl OrderedReplica {
         let c = &self.hard.configuration;
         let (replicas, replicas_version) = self.desired_replicas();
         let in_sync = self.next_voters(now.mono, replicas);
-        let mode_change = self.pending_mode_change().or(c.mode_change);
+        let requested = self.pending_mode_change().filter(|change| change.to.is_voting());
+        let mode_change = requested.or(c.mode_change);
         let is_current = replicas == c.replicas && mode_change == c.mode_change;
         if is_current && in_sync.is_none() {
-            return;
+            return self.begin_change_to_sync(now, effects);
         }
         let next = GroupConfiguration {
             version: c.version.next(),
@@ -43,7 +47,7 @@ impl OrderedReplica {
     }
 
     /// Adopts a new configuration and appends its barrier no-op.
-    fn change_voters(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
+    pub(super) fn change_voters(&mut self, now: Now, next: GroupConfiguration, effects: &mut Vec<Effect>) {
         // Set the barrier first, so that no other change can begin while the replica adopts this configuration.
         if let Some(primary) = &mut self.primary {
             primary.barrier = self.log.last().index.next();

@@ -50,7 +50,7 @@ impl MovedRecord {
         }
     }
 
-    fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
+    pub(super) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
         Ok(match decoder.u8()? {
             tag::KEY => MovedRecord::Key(decoder.bytes()?, get_option(decoder, Decoder::bytes)?),
             tag::CLIENT => MovedRecord::Client(MovedClient::get(decoder)?),

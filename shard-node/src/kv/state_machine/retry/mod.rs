@@ -19,7 +19,7 @@ use super::{ApplyRejection, Limits, damaged};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fulcrum_common::record::slot_move::{get_slot, put_slot};
-use fulcrum_common::record::{Decoder, Malformed, decode_with, put_varint};
+use fulcrum_common::record::{Decoder, Malformed, decode_with, put_signed, put_varint};
 use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, Version, WriteOutcome};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -365,6 +365,9 @@ const APPLIED: u8 = 0;
 const APPLIED_OVER_VALUE: u8 = 1;
 const FAILED_ABSENT: u8 = 2;
 const FAILED_AT_VERSION: u8 = 3;
+const INCREMENTED: u8 = 4;
+const NOT_A_COUNTER: u8 = 5;
+const OVERFLOW: u8 = 6;
 
 fn put_outcomes(buffer: &mut BytesMut, outcomes: impl Iterator<Item = (Slot, WriteOutcome)>) {
     for (slot, outcome) in outcomes {
@@ -378,6 +381,15 @@ fn put_outcomes(buffer: &mut BytesMut, outcomes: impl Iterator<Item = (Slot, Wri
             WriteOutcome::ConditionFailed { current: Some(version) } => {
                 buffer.put_u8(FAILED_AT_VERSION);
                 put_varint(buffer, version.0);
+            }
+            WriteOutcome::Incremented { version, value } => {
+                buffer.put_u8(INCREMENTED);
+                put_varint(buffer, version.0);
+                put_signed(buffer, value);
+            }
+            WriteOutcome::NotIncremented { overflow } => buffer.put_u8(if overflow { OVERFLOW } else { NOT_A_COUNTER }),
+            WriteOutcome::Stored { .. } | WriteOutcome::TooManySiblings => {
+                unreachable!("only leaderless groups have this outcome, and they have no retry table")
             }
         }
     }
@@ -396,6 +408,12 @@ fn get_outcomes(decoder: &mut Decoder) -> Result<Recorded, Malformed> {
             FAILED_AT_VERSION => WriteOutcome::ConditionFailed {
                 current: Some(Version(decoder.varint()?)),
             },
+            INCREMENTED => WriteOutcome::Incremented {
+                version: Version(decoder.varint()?),
+                value: decoder.signed()?,
+            },
+            NOT_A_COUNTER => WriteOutcome::NotIncremented { overflow: false },
+            OVERFLOW => WriteOutcome::NotIncremented { overflow: true },
             other => return Err(Malformed::Tag(other)),
         };
         outcomes.push((slot, outcome));

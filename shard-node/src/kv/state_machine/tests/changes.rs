@@ -256,11 +256,13 @@ fn random_op(random: &mut Random, key: &'static str) -> WriteOp {
         2 => Condition::VersionIs(Version(random.below(300))),
         _ => Condition::None,
     };
-    let op = match random.below(4) {
+    let op = match random.below(7) {
         0 => delete(key),
         1 => put_for(key, "short", 1 + random.below(100)),
         2 => put_for(key, "long", 1 + random.below(5000)),
-        _ => put(key, "for ever"),
+        3 => put_for(key, "7", 1 + random.below(300)),
+        4 => put(key, "for ever"),
+        _ => increment(key, 3),
     };
     WriteOp { condition, ..op }
 }

@@ -148,6 +148,7 @@ fn became(result: Result<WriteOutcome, RequestError>) -> Result<(bool, bool), Re
     result.map(|outcome| match outcome {
         WriteOutcome::Applied { existed, .. } => (true, existed),
         WriteOutcome::ConditionFailed { current } => (false, current.is_some()),
+        other => panic!("a put or delete cannot have the outcome {other:?}"),
     })
 }
 

@@ -280,6 +280,37 @@ fn a_retried_batch_is_judged_slot_by_slot() {
 }
 
 #[test]
+fn an_increment_counts_once_if_its_retry_follows_the_slot() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.source.write(NOW, None, put("b", "text"));
+    let batch = writes(request(1, NOW, 1), vec![increment("a", -5), increment("b", 1)]);
+    let ApplyOutcome::Written(first) = run.source.apply(NOW, batch.clone()).unwrap() else {
+        panic!("the batch was not applied")
+    };
+    run.switch();
+    assert_eq!(
+        run.destination.apply(NOW, batch).unwrap(),
+        ApplyOutcome::Repeated(first)
+    );
+    run.destination.write(NOW, request(2, NOW, 1), increment("a", 2));
+    assert_eq!(run.destination.get("a").unwrap().0, "-3");
+}
+
+#[test]
+fn an_increment_waits_for_the_lock_of_a_transaction() {
+    let mut bench = Bench::new(Limits::default());
+    bench.run(NOW, prepare(1, "a", 7));
+    let blocked = bench.write(NOW, request(1, NOW, 1), increment("a", 1));
+    assert!(matches!(blocked, ApplyOutcome::Blocked { .. }), "{blocked:?}");
+    bench.run(NOW, commit(1));
+    assert_eq!(
+        bench.write(NOW, request(1, NOW, 1), increment("a", 1)),
+        ApplyOutcome::Written(vec![WriteOutcome::NotIncremented { overflow: false }]),
+        "the increment must see the text that the transaction wrote"
+    );
+}
+
+#[test]
 fn locks_delay_a_seal_and_their_writes_move() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.run(NOW, prepare(1, "a", 7));

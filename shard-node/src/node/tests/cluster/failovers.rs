@@ -27,6 +27,8 @@ fn a_write_is_read_at_every_level_on_every_replica() {
             acceptable: vec![],
             seen: Some(seen),
             query,
+            quorum: 0,
+            seen_clock: Default::default(),
         };
         let answered = world.ask(node, Operation::Read(session)).unwrap();
         assert!(answered.receipt.index >= seen.index);
@@ -98,6 +100,7 @@ fn an_emptied_replica_is_rebuilt_and_a_retry_is_not_applied_twice() {
             condition: Condition::Absent,
             ..put("a", "1")
         }],
+        quorum: 0,
     }]);
     let first = world.ask(primary, once.clone()).unwrap();
     let backup = (1..=3).map(NodeId).find(|node| *node != primary).unwrap();
@@ -170,6 +173,7 @@ fn an_async_failover_records_what_it_lost() {
         idempotency: None,
         seen: Some(seen),
         ops: vec![put("b", "1")],
+        quorum: 0,
     }]);
     assert_eq!(world.ask(new, follows).unwrap_err().code(), "HISTORY_LOST");
     let opened = world.nodes[&new].certificates().unwrap();

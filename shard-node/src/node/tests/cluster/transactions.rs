@@ -35,6 +35,7 @@ fn answer_of_other(answer: TransactionAnswer) -> Result<Answered, RequestError> 
         map_version: MapVersion(1),
         rounds: 1,
         elapsed: Duration::ZERO,
+        quorum: None,
     };
     let answer = Answer::Transaction(answer);
     Ok(Answered { answer, receipt })

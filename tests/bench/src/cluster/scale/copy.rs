@@ -1,8 +1,8 @@
 //! Measures the rate of a move between two idle groups, beside the rate of the disk.
 
-use super::processes::Processes;
 use super::rows::ms;
 use super::{KEYSPACE, REPLICAS, ScaleOptions, Verdict, moves};
+use crate::cluster::processes::Processes;
 use crate::cluster::sandbox::Sandbox;
 use crate::load::KeyDraw;
 use crate::report::{Bar, Row};

@@ -4,30 +4,28 @@
 //! the load during each scale. The scenario `copy` measures the rate of a move between idle groups. A violation fails a
 //! scenario, but a missed goal does not.
 //!
-//! Reading order: [`processes`] runs the cluster, [`workload`] generates the load, [`ledger`] checks it, [`moves`] runs
-//! one scale, and [`rows`] computes the results.
+//! Reading order: [`workload`] generates the load, [`ledger`] checks it, [`moves`] runs one scale, and [`rows`]
+//! computes the results.
 
 mod copy;
 mod ledger;
 mod moves;
-mod processes;
 mod rows;
 mod workload;
 
-use super::sandbox::{Sandbox, until_ready};
-use super::{ClusterOptions, until_signal};
+use super::processes::Processes;
+use super::sandbox::until_ready;
+use super::{ClusterOptions, with_processes};
 use crate::report::Row;
 use crate::{Plan, scenario};
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
-use fulcrum_client::{Client, Mode};
+use fulcrum_client::Client;
 use fulcrum_common::config::duration;
 use ledger::Violation;
 use moves::ScaleRequest;
-use processes::Processes;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
 use workload::Workload;
 
@@ -101,17 +99,13 @@ pub(crate) fn run(name: &str, plan: Plan, cluster: &ClusterOptions, options: &Sc
         "--scale-to must differ from --groups"
     );
     ensure!(
-        plan.mode != Mode::Async || name == COPY,
+        plan.mode.is_strict() || name == COPY,
         "the scenario {SCALE} needs transactions; use another --mode"
     );
-    let scenario = until_signal(async |sandbox: &Sandbox| {
-        let mut processes = Processes::start(sandbox, cluster, options.nodes).await?;
-        match name {
-            COPY => copy::run(sandbox, &mut processes, plan.mode, options).await,
-            _ => under_load(&mut processes, plan, options).await,
-        }
-    });
-    LocalSet::new().block_on(&crate::runtime()?, scenario)
+    with_processes(cluster, options.nodes, async |sandbox, processes| match name {
+        COPY => copy::run(sandbox, processes, plan.mode, options).await,
+        _ => under_load(processes, plan, options).await,
+    })
 }
 
 async fn under_load(processes: &mut Processes, plan: Plan, options: &ScaleOptions) -> Result<Verdict> {

@@ -1,6 +1,6 @@
 //! Runs one scale, records when its slots change their owner, and kills primaries meanwhile.
 
-use super::processes::Processes;
+use crate::cluster::processes::Processes;
 use anyhow::{Context, Result, bail, ensure};
 use fulcrum_client::{GroupId, GroupStatus, NodeId, ScaleReport};
 use fulcrum_common::SlotTable;

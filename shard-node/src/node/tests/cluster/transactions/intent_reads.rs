@@ -174,6 +174,8 @@ fn a_coalesced_read_fails_at_once_if_it_finds_an_intent() {
                 keys: keys.map(Bytes::from).to_vec(),
                 coalesced: true,
             },
+            quorum: 0,
+            seen_clock: Default::default(),
         })
     };
     let with_intent = world.ask(primary, coalesced(["b", "a"], Level::Linearizable));
@@ -201,6 +203,8 @@ fn only_levels_that_require_the_latest_value_look_up_intents() {
             acceptable: vec![],
             seen: Some(LogPosition { epoch, index }),
             query,
+            quorum: 0,
+            seen_clock: Default::default(),
         })
     };
     let epoch = world.configuration.epoch;

@@ -26,6 +26,8 @@ fn scans_return_committed_intents_in_their_range() {
                 limit,
                 max_bytes: 0,
             },
+            quorum: 0,
+            seen_clock: Default::default(),
         })
     };
     let mut look = |limit| {
@@ -67,6 +69,8 @@ fn current() -> Operation {
             limit: 0,
             max_bytes: 0,
         },
+        quorum: 0,
+        seen_clock: Default::default(),
     })
 }
 

@@ -1,11 +1,12 @@
-//! The processes of the scenarios `scale` and `copy`.
+//! The processes of the scenarios `scale`, `copy`, `leaderless` and `repair`.
 
-use crate::cluster::ClusterOptions;
-use crate::cluster::etcd::{self, Members};
-use crate::cluster::fulcrum::{connect_to_complete_cluster, service};
-use crate::cluster::sandbox::{Program, Sandbox, Server, until_ready};
+use super::ClusterOptions;
+use super::etcd::{self, Members};
+use super::fulcrum::{connect_to_complete_cluster, service};
+use super::sandbox::{Program, Sandbox, Server, until_ready};
 use anyhow::{Context, Result};
 use fulcrum_client::{Client, Config, NodeId};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Deadline of every request. A request that takes longer counts as an error at a client.
@@ -16,9 +17,16 @@ pub(super) struct Processes {
     pub(super) client: Client,
     pub(super) router_address: String,
     /// Node 1 comes first.
-    nodes: Vec<Server>,
+    pub(super) nodes: Vec<Node>,
     _router: Server,
     _metadata: Members,
+}
+
+/// The process of a shard-node. Its addresses stay the same after a restart.
+pub(super) struct Node {
+    pub(super) server: Server,
+    pub(super) address: SocketAddr,
+    pub(super) metrics: SocketAddr,
 }
 
 impl Processes {
@@ -33,9 +41,18 @@ impl Processes {
         let store = metadata.urls.join(",");
         let mut nodes = Vec::new();
         for number in 1..=count {
-            let (name, port) = (format!("node-{number}"), sandbox.port()?);
-            let arguments = format!("--etcd {store} --listen 127.0.0.1:{port} --node {number} --data-dir {name}");
-            nodes.push(sandbox.start(&name, &node, &arguments)?);
+            let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
+            let (address, metrics) = (loopback(sandbox.port()?), loopback(sandbox.port()?));
+            let name = format!("node-{number}");
+            let arguments = format!(
+                "--etcd {store} --listen {address} --metrics-listen {metrics} --node {number} --data-dir {name}"
+            );
+            let server = sandbox.start(&name, &node, &arguments)?;
+            nodes.push(Node {
+                server,
+                address,
+                metrics,
+            });
         }
         let router_address = format!("127.0.0.1:{}", sandbox.port()?);
         let router = sandbox.start("router", &router, &format!("--etcd {store} --listen {router_address}"))?;
@@ -52,7 +69,7 @@ impl Processes {
 
     /// Kills a node with SIGKILL, and starts it again immediately.
     pub(super) fn kill_and_restart(&mut self, node: NodeId) -> Result<()> {
-        let server = self.nodes.get_mut(node.0 as usize - 1).context("unknown node")?;
+        let server = &mut self.nodes.get_mut(node.0 as usize - 1).context("unknown node")?.server;
         server.kill();
         server.restart()
     }

@@ -1,0 +1,58 @@
+//! `both-sides-write`: a `leaderless` keyspace accepts writes on both sides of a partition, and `raft` on one.
+
+use super::peers::Peers;
+use super::stage::{Failure, Stage};
+use super::words::{self, span};
+use super::{Chapter, Scenario};
+use bytes::Bytes;
+use fulcrum_types::Role;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "both-sides-write",
+    title: "Both sides write",
+    chapter: Chapter::Cap,
+    concept: "Availability",
+    text: "A leaderless group has no primary. With a write quorum of 1, any replica acknowledges a write alone, even \
+           during a partition. In return, each side misses the writes of the other side until the partition ends.",
+    steps: &[
+        "Select a node with replicas of carts (leaderless) and ledger (raft)",
+        "Cut the node off, and write to carts on both sides",
+        "Write to ledger at the isolated node",
+        "Heal the network, and read at every replica of carts",
+    ],
+    expected: "carts acknowledges a write on each side, and every replica has both after the partition. ledger \
+               acknowledges no write at the isolated node.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let (node, [ledger]) = stage.arrange([("ledger", Role::Primary)]).await?;
+    let carts = Peers::select(stage, "carts", Some(node)).await?;
+
+    stage.next_step();
+    stage.lab.isolate(node);
+    let cut = Instant::now();
+    carts.write(node, "milk", &Bytes::new()).await?;
+    carts.write(carts.other, "eggs", &Bytes::new()).await?;
+    let took = span(cut.elapsed());
+    tokio::try_join!(carts.keeps_only(node, "milk"), carts.keeps_only(carts.other, "eggs"))?;
+
+    stage.next_step();
+    let Err(error) = ledger.write_at(node, &ledger.key, "2").await else {
+        return Err(Failure::broken(format!(
+            "the isolated {node} acknowledged a write to {ledger}"
+        )));
+    };
+    stage.note(format!("{ledger}: the write fails with {}", words::refused(&error)));
+
+    stage.next_step();
+    stage.recover().await?;
+    carts.until_everywhere(&["eggs", "milk"]).await?;
+    Ok(format!(
+        "carts acknowledged a write on each side within {took} of the cut, and kept both. ledger rejected the write \
+         at the isolated {node}."
+    ))
+}

@@ -1,0 +1,82 @@
+//! `fast-clock`: under `last_writer_wins`, a replica whose wall clock is ahead wins against a later write.
+
+use super::peers::Peers;
+use super::stage::{Failure, Stage};
+use super::words::span;
+use super::{Chapter, Scenario};
+use crate::lab::spec;
+use bytes::Bytes;
+use fulcrum_client::KeyspaceSpec;
+use fulcrum_types::Mode;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "fast-clock",
+    title: "A fast clock wins",
+    chapter: Chapter::TimeAndOrder,
+    concept: "Wall clocks",
+    text: "With last_writer_wins, replicas order concurrent writes by their wall clocks and keep only the last one. A \
+           clock that is ahead makes an earlier write look later. The replicas then drop the write that really was \
+           the last, although they had acknowledged it.",
+    steps: &[
+        "Create the keyspace prices (leaderless, last_writer_wins)",
+        "Cut a replica off. Write there, and 2 s later on the other side. Heal",
+        "Set the clock of that replica 1 h ahead, and repeat this",
+        "Correct the clock, and drop the keyspace",
+    ],
+    expected: "With correct clocks, the later write wins. With the fast clock, the earlier write wins.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+/// The keyspace that the script creates. [`Stage::recover`] drops it.
+pub(super) const KEYSPACE: &str = "prices";
+const CLOCK_JUMP_S: i64 = 3600;
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let options = KeyspaceSpec {
+        conflicts: Some("last_writer_wins".to_owned()),
+        ..spec(Mode::Leaderless, 1)
+    };
+    stage.lab.create_keyspace(KEYSPACE, options).await?;
+    let prices = Peers::select(stage, KEYSPACE, None).await?;
+
+    stage.next_step();
+    write_on_both_sides(stage, &prices, ["10", "11"], &Bytes::new()).await?;
+    stage.lab.heal().await?;
+    let context = prices.until_everywhere(&["11"]).await?;
+
+    stage.next_step();
+    stage.lab.set_clock(prices.chosen, CLOCK_JUMP_S);
+    let later_by = write_on_both_sides(stage, &prices, ["20", "21"], &context).await?;
+    stage.lab.heal().await?;
+    prices.until_everywhere(&["20"]).await?;
+
+    stage.next_step();
+    stage.recover().await?;
+    Ok(format!(
+        "With correct clocks, the later write won. With the clock of {} 1 h ahead, every replica dropped an \
+         acknowledged write that was {} later.",
+        prices.chosen,
+        span(later_by)
+    ))
+}
+
+/// Isolates the chosen replica, writes there, and then writes on the other side. Returns the time between the writes.
+async fn write_on_both_sides(
+    stage: &Stage<'_>,
+    prices: &Peers<'_>,
+    [earlier, later]: [&str; 2],
+    context: &Bytes,
+) -> Result<Duration, Failure> {
+    stage.lab.isolate(prices.chosen);
+    prices.write(prices.chosen, earlier, context).await?;
+    let acknowledged = Instant::now();
+    prices.keeps_only(prices.chosen, earlier).await?;
+    let later_by = acknowledged.elapsed();
+    prices.write(prices.other, later, context).await?;
+    prices.until_at(prices.other, &[later]).await?;
+    Ok(later_by)
+}

@@ -1,0 +1,50 @@
+//! `siblings`: concurrent writes of one key become siblings, and a write with their context replaces them.
+
+use super::peers::Peers;
+use super::stage::{Failure, Stage};
+use super::{Chapter, Scenario};
+use bytes::Bytes;
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    id: "siblings",
+    title: "Siblings and their merge",
+    chapter: Chapter::WeakConsistency,
+    concept: "Vector clocks",
+    text: "Each read returns a context, which is a vector clock of the writes that it has seen. A write replaces only \
+           the values that its context covers. Two writes that have not seen each other both stay, as siblings, until \
+           a client merges them.",
+    steps: &[
+        "Write a key of carts (leaderless), and read its context",
+        "Cut one replica off, and change the key on both sides with that context",
+        "Heal the network, and read the key at every replica",
+        "Write the merged value with the context of that read",
+    ],
+    expected: "Every replica returns both new values and not the old one. After the merge, one value remains.",
+    nodes: 3,
+    script: |stage| Box::pin(script(stage)),
+};
+
+async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
+    stage.next_step();
+    let carts = Peers::select(stage, "carts", None).await?;
+    let (one, other) = (carts.chosen, carts.other);
+    carts.write(one, "tea", &Bytes::new()).await?;
+    let before = carts.until_everywhere(&["tea"]).await?;
+
+    stage.next_step();
+    stage.lab.isolate(one);
+    carts.write(one, "tea+milk", &before).await?;
+    carts.write(other, "tea+eggs", &before).await?;
+    tokio::try_join!(carts.keeps_only(one, "tea+milk"), carts.keeps_only(other, "tea+eggs"))?;
+
+    stage.next_step();
+    stage.recover().await?;
+    let both = carts.until_everywhere(&["tea+eggs", "tea+milk"]).await?;
+
+    stage.next_step();
+    carts.write(other, "tea+eggs+milk", &both).await?;
+    carts.until_everywhere(&["tea+eggs+milk"]).await?;
+    Ok("Both writes replaced tea, and stayed as the siblings tea+eggs and tea+milk. One write with their context left \
+        only tea+eggs+milk."
+        .to_owned())
+}

@@ -1,0 +1,175 @@
+//! The clock of a replica: the exact set of writes that it has seen.
+
+use super::codec::{Decoder, Encode};
+use bytes::Bytes;
+use fulcrum_types::{DataId, Dot, VersionVector};
+use std::collections::BTreeMap;
+
+/// Consecutive counters of one actor: the first and the last.
+pub(super) type Range = (u64, u64);
+
+/// The writes that a replica has seen. For each of them, the replica stores its value or what has replaced it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Clock {
+    /// The ranges of an actor are sorted, and neither overlap nor touch.
+    actors: BTreeMap<DataId, Vec<Range>>,
+    /// The replica has every write that the group will ever have of the actors below this id.
+    pub(super) retired: DataId,
+    /// The clock no longer lists the actors below this id. It is at most `retired`.
+    pub(super) forgotten: DataId,
+}
+
+impl Clock {
+    /// Whether the replica has seen the write, or will never accept it.
+    #[must_use]
+    pub fn contains(&self, dot: Dot) -> bool {
+        dot.actor < self.retired || self.lists(dot)
+    }
+
+    /// Whether this clock contains every write of `other`.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        other.forgotten <= self.retired && other.without(self, self.retired).next().is_none()
+    }
+
+    /// The writes of each actor up to its first gap.
+    #[must_use]
+    pub fn base(&self) -> VersionVector {
+        let first_ranges = self.actors.iter().filter_map(|(actor, ranges)| match ranges.first() {
+            Some(&(1, counter)) => Some(Dot { actor: *actor, counter }),
+            _ => None,
+        });
+        let mut base: VersionVector = first_ranges.collect();
+        base.retire_below(self.retired);
+        base
+    }
+
+    /// Encodes the clock.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        self.write(&mut out);
+        out.into()
+    }
+
+    /// Decodes the output of [`Clock::encode`].
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Decoder::whole(&Bytes::copy_from_slice(bytes), Self::read)
+    }
+
+    pub(super) fn lists(&self, dot: Dot) -> bool {
+        let ranges = self.ranges_of(dot.actor);
+        let at = ranges.partition_point(|range| range.1 < dot.counter);
+        ranges.get(at).is_some_and(|range| range.0 <= dot.counter)
+    }
+
+    /// Whether the clock can take `dot` without a new gap.
+    pub(super) fn is_next(&self, dot: Dot) -> bool {
+        let counter = dot.counter.saturating_sub(1);
+        counter == 0 || self.lists(Dot { counter, ..dot })
+    }
+
+    pub(super) fn insert(&mut self, actor: DataId, (first, last): Range) {
+        let ranges = self.actors.entry(actor).or_default();
+        let from = ranges.partition_point(|range| range.1.saturating_add(1) < first);
+        let to = ranges.partition_point(|range| range.0 <= last.saturating_add(1));
+        if from == to {
+            return ranges.insert(from, (first, last));
+        }
+        ranges[from] = (first.min(ranges[from].0), last.max(ranges[to - 1].1));
+        ranges.drain(from + 1..to);
+    }
+
+    /// Adds all writes of `vector`, and forgets the actors that it has retired.
+    pub(super) fn absorb(&mut self, vector: &VersionVector) {
+        vector.actors().for_each(|dot| self.insert(dot.actor, (1, dot.counter)));
+        self.forgotten = self.forgotten.max(vector.retired_below());
+        self.retired = self.retired.max(self.forgotten);
+        self.actors = self.actors.split_off(&self.forgotten);
+    }
+
+    /// The listed writes that `other` does not list, of the actors from `first_actor` on.
+    pub(super) fn without<'a>(
+        &'a self,
+        other: &'a Self,
+        first_actor: DataId,
+    ) -> impl Iterator<Item = (DataId, Range)> + 'a {
+        self.actors.range(first_actor..).flat_map(move |(actor, ranges)| {
+            let theirs = other.ranges_of(*actor);
+            let gaps = ranges.iter().flat_map(move |range| subtract(*range, theirs));
+            gaps.map(move |range| (*actor, range))
+        })
+    }
+
+    /// Number of listed writes that `other` does not contain.
+    pub(super) fn ahead_of(&self, other: &Self) -> u64 {
+        let lengths = self
+            .without(other, other.retired)
+            .map(|(_, (first, last))| last - first + 1);
+        lengths.fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn actors(&self) -> impl ExactSizeIterator<Item = DataId> + '_ {
+        self.actors.keys().copied()
+    }
+
+    pub(super) fn ranges(&self) -> usize {
+        self.actors.values().map(Vec::len).sum()
+    }
+
+    fn ranges_of(&self, actor: DataId) -> &[Range] {
+        self.actors.get(&actor).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.era(self.retired);
+        out.era(self.forgotten);
+        out.count(self.actors.len());
+        for (actor, ranges) in &self.actors {
+            out.fixed(actor.0);
+            let mut next = 1;
+            out.list(ranges, |out, (first, last)| {
+                out.number(first - next);
+                out.number(last - first);
+                next = last.saturating_add(2);
+            });
+        }
+    }
+
+    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
+        let (retired, forgotten) = (from.era()?, from.era()?);
+        let actors = from.list(|from| {
+            let (actor, mut next) = (DataId(from.fixed()?), 1_u64);
+            let ranges = from.list(|from| {
+                let first = next.checked_add(from.number()?)?;
+                let last = first.checked_add(from.number()?)?;
+                next = last.saturating_add(2);
+                Some((first, last))
+            })?;
+            Some((actor, ranges))
+        })?;
+        Some(Self {
+            actors: actors.into_iter().collect(),
+            retired,
+            forgotten,
+        })
+    }
+}
+
+/// The parts of a range that none of `others` contains.
+fn subtract((mut first, last): Range, others: &[Range]) -> Vec<Range> {
+    let mut parts = Vec::new();
+    let overlapping = others[others.partition_point(|other| other.1 < first)..].iter();
+    for other in overlapping.take_while(|other| other.0 <= last) {
+        if other.0 > first {
+            parts.push((first, other.0 - 1));
+        }
+        if other.1 >= last {
+            return parts;
+        }
+        first = other.1 + 1;
+    }
+    parts.push((first, last));
+    parts
+}

@@ -1,0 +1,201 @@
+//! Full copies, for a replica that lacks writes below the floor of a peer. The dot index no longer has those writes.
+//!
+//! The replica merges all objects of one peer, page by page. A key that a page lacks counts as an empty object under
+//! the peer's floor, so the copy also removes values that were deleted meanwhile. At the end, the replica takes over
+//! the floor of the first page, and repairs the rest through the dot index.
+
+use super::contract::{Fault, Table};
+use super::core::{Core, Step};
+use super::message::{Body, Entry, Fetch, Header, Page};
+use super::records::decode_stored;
+use bytes::Bytes;
+use fulcrum_types::{Mono, NodeId, VersionVector};
+
+/// Maximum number of objects in a page that the replica asks for itself.
+pub(super) const PAGE_OBJECTS: usize = 4096;
+/// Maximum size of a page that a peer asks for.
+const MAX_PAGE_BYTES: usize = 8 * 1024 * 1024;
+/// A copy ends if its source leaves a page unanswered so many times.
+const ATTEMPTS: u32 = 10;
+
+/// A request for the next page of a repair or of a full copy.
+#[derive(Debug)]
+pub(super) struct Transfer {
+    from: NodeId,
+    id: u64,
+    sent: Mono,
+    copy: Option<FullCopy>,
+}
+
+#[derive(Debug, Default)]
+struct FullCopy {
+    /// The first key that is not copied yet.
+    next: Bytes,
+    /// The floor of the first page.
+    floor: Option<VersionVector>,
+    attempts: u32,
+}
+
+impl Transfer {
+    pub(super) fn new(from: NodeId, id: u64, sent: Mono) -> Self {
+        let copy = None;
+        Self { from, id, sent, copy }
+    }
+
+    pub(super) fn is_answered_by(&self, from: NodeId, id: u64) -> bool {
+        (self.from, self.id) == (from, id)
+    }
+}
+
+impl Core {
+    /// The floor that the running copy will take over.
+    pub(super) fn copy_floor(&self) -> Option<&VersionVector> {
+        self.transfer.as_ref()?.copy.as_ref()?.floor.as_ref()
+    }
+
+    /// That floor, if the copy has passed `key`. It keeps a late message from adding a value that was deleted.
+    pub(super) fn copied_floor(&self, key: &[u8]) -> Option<&VersionVector> {
+        let copy = self.transfer.as_ref()?.copy.as_ref()?;
+        copy.floor.as_ref().filter(|_| key < &copy.next[..])
+    }
+
+    pub(super) fn start_copy(&mut self, now: Mono, from: NodeId) {
+        // The peer's floor proves that this replica has lost writes, or that the group has continued without it.
+        self.start_joining(now);
+        let id = self.next_id();
+        self.fetch_page(now, from, id, FullCopy::default());
+    }
+
+    fn fetch_page(&mut self, now: Mono, from: NodeId, id: u64, copy: FullCopy) {
+        let fetch = Fetch {
+            id,
+            start: copy.next.clone(),
+            end: Bytes::new(),
+            limit: PAGE_OBJECTS,
+            max_bytes: self.options.page_bytes,
+            checksum: None,
+            is_repair: true,
+        };
+        self.counts.repair_bytes += self.post_when_durable(from, &Body::Fetch(fetch));
+        let (sent, copy) = (now, Some(copy));
+        self.transfer = Some(Transfer { from, id, sent, copy });
+    }
+
+    pub(super) fn retry_transfer(&mut self, now: Mono) {
+        let page_timeout = self.options.silent_after;
+        let Some(transfer) = self
+            .transfer
+            .take_if(|transfer| now.since(transfer.sent) >= page_timeout)
+        else {
+            return;
+        };
+        match transfer
+            .copy
+            .filter(|copy| copy.floor.is_some() && copy.attempts < ATTEMPTS)
+        {
+            Some(mut copy) => {
+                copy.attempts += 1;
+                self.fetch_page(now, transfer.from, transfer.id, copy);
+            }
+            None => self.peer(transfer.from).ahead.clear(),
+        }
+    }
+
+    pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
+        let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
+        let (mut records, next) = step.records(Table::Objects, range, fetch.limit, max_bytes)?;
+        let is_equal = fetch.checksum.is_some() && next.is_none() && fetch.checksum == Some(checksum(&records)?);
+        records.retain(|_| !is_equal);
+        let entry = |(key, object)| Entry::new(key, object);
+        let page = Page {
+            id: fetch.id,
+            responder: self.responder(),
+            base: self.state.clock.base(),
+            objects: self.objects(records.into_iter().map(entry).collect()),
+            next,
+            is_equal,
+        };
+        let body = Body::Fetched(page).encode();
+        self.counts.repair_bytes += if fetch.is_repair { body.len() as u64 } else { 0 };
+        self.peer(from).post(body);
+        Ok(())
+    }
+
+    pub(super) fn on_fetched(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+    ) -> Result<(), Fault> {
+        self.peer(from).answered();
+        if self
+            .transfer
+            .as_ref()
+            .is_some_and(|transfer| transfer.is_answered_by(from, page.id))
+        {
+            return self.on_copied(step, from, header, page);
+        }
+        self.on_scrubbed(step, from, header, page)?;
+        self.on_scanned(step, from, header, page)
+    }
+
+    fn on_copied(&mut self, step: &mut Step<'_>, from: NodeId, header: &Header, page: &Page) -> Result<(), Fault> {
+        let (now, sender) = (step.now.mono, self.sender(header, &page.objects));
+        let Some(copy) = self.transfer.as_mut().and_then(|transfer| transfer.copy.as_mut()) else {
+            return Ok(());
+        };
+        let floor = copy.floor.get_or_insert_with(|| page.objects.floor.clone()).clone();
+        // A source whose floor has fallen has lost data.
+        let Some(sender) = sender.filter(|sender| sender.floor.covers_all(&floor)) else {
+            self.transfer = None;
+            self.peer(from).ahead.clear();
+            return Ok(());
+        };
+        let (entries, next) = Self::with_absent_keys(step, (&copy.next, &[]), page)?;
+        for entry in &entries {
+            if self.merge_entry(step, &sender, entry)?.is_none() {
+                return Ok(());
+            }
+        }
+        let Some(next) = next else {
+            self.transfer = None;
+            self.counts.full_copies += 1;
+            self.take_floor(now, &floor);
+            self.cover_reports(step);
+            self.tick_transfer(now);
+            return Ok(());
+        };
+        let (id, floor, attempts) = (self.next_id(), Some(floor), 0);
+        self.fetch_page(now, from, id, FullCopy { next, floor, attempts });
+        Ok(())
+    }
+
+    /// The entries of a page of `range`, and an empty entry for each local key that the page lacks. Also returns the
+    /// first key after the part of the range that the entries describe.
+    pub(super) fn with_absent_keys(
+        step: &mut Step<'_>,
+        (start, end): (&[u8], &[u8]),
+        page: &Page,
+    ) -> Result<(Vec<Entry>, Option<Bytes>), Fault> {
+        let (theirs, end) = (&page.objects.entries, page.next.as_deref().unwrap_or(end));
+        let limit = theirs.len() + PAGE_OBJECTS;
+        let (records, next) = step.records(Table::Objects, (start, end), limit, 2 * MAX_PAGE_BYTES)?;
+        let is_absent = |key: &Bytes| theirs.binary_search_by(|entry| entry.key.cmp(key)).is_err();
+        let absent = records
+            .into_iter()
+            .filter(|(key, _)| is_absent(key))
+            .map(|(key, _)| Entry::new(key, Bytes::new()));
+        let present = theirs
+            .iter()
+            .filter(|entry| next.as_ref().is_none_or(|next| entry.key < next));
+        let entries = present.cloned().chain(absent).collect();
+        Ok((entries, next.or_else(|| page.next.clone())))
+    }
+}
+
+/// The checksum of the values in some records.
+pub(super) fn checksum(records: &[(Bytes, Bytes)]) -> Result<u64, Fault> {
+    let mut records = records.iter();
+    records.try_fold(0, |hash, (key, record)| Ok(decode_stored(record)?.checksum(hash, key)))
+}

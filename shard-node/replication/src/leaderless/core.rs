@@ -1,0 +1,338 @@
+//! The state of a leaderless replica, and its step function.
+
+use super::clock::Clock;
+use super::codec::{Decoder, mix};
+use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Table, Totals};
+use super::copy::Transfer;
+use super::membership::Joining;
+use super::message::{Body, Header, Membership};
+use super::peers::Peer;
+use super::reads::PendingRead;
+use super::records::{STATE_KEY, State};
+use super::scrub::Scrub;
+use super::writes::Writes;
+use bytes::Bytes;
+use fulcrum_types::{Dot, Mono, NodeId, Now, VersionVector, WriteId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The time, the store and the effects of one step.
+pub(super) struct Step<'a> {
+    pub now: Now,
+    pub store: &'a mut dyn Store,
+    pub effects: &'a mut Vec<Effect>,
+}
+
+/// Progress of the replica's disk.
+#[derive(Debug, Default)]
+pub(super) struct Disk {
+    /// Changes were staged after the last flush.
+    pub dirty: bool,
+    written: WriteId,
+    pub persisted: WriteId,
+    /// The base of the clock at each flush that is not durable yet.
+    bases: VecDeque<(WriteId, VersionVector)>,
+    /// The base of the durable clock.
+    pub base: VersionVector,
+    /// Encoded bodies that wait for a write.
+    pub held: VecDeque<(WriteId, NodeId, Bytes)>,
+}
+
+impl Disk {
+    /// The write that makes everything durable that is staged now.
+    pub(super) fn barrier(&self) -> WriteId {
+        if self.dirty { self.written.next() } else { self.written }
+    }
+
+    /// The clock has shrunk, so the stored bases claim too much.
+    pub(super) fn forget_bases(&mut self) {
+        self.bases.clear();
+        self.base = VersionVector::new();
+    }
+}
+
+/// One replica of a leaderless group.
+#[derive(Debug)]
+pub struct Core {
+    pub(super) options: Options,
+    pub(super) state: State,
+    pub(super) disk: Disk,
+    /// A random number that names this incarnation.
+    pub(super) incarnation: u64,
+    pub(super) started: Mono,
+    /// The last dot of the current actor.
+    pub(super) last_dot: Dot,
+    /// The last id of a request to peers. It starts at a random number, so that old responses match nothing.
+    last_id: u64,
+    /// The other nodes in the configuration.
+    pub(super) others: Vec<NodeId>,
+    pub(super) peers: BTreeMap<NodeId, Peer>,
+    pub(super) joining: Joining,
+    /// New entries of the dot index. The next flush stores them.
+    pub(super) unindexed: Vec<(Dot, Bytes)>,
+    pub(super) writes: Writes,
+    pub(super) reads: BTreeMap<u64, PendingRead>,
+    /// Reads that wait only for a write to the disk.
+    pub(super) reads_after: Vec<(WriteId, u64)>,
+    /// When the replica last probed all peers.
+    pub(super) last_round: Option<Mono>,
+    pub(super) transfer: Option<Transfer>,
+    pub(super) scrub: Option<Scrub>,
+    /// The next key to remove while the replica discards its data.
+    pub(super) discard_from: Bytes,
+    /// Some garbage can be removed only when the actors of the current era are retired.
+    pub(super) awaits_retirement: bool,
+    /// No timed task is due before this wall clock reading.
+    pub(super) next_task_ms: u64,
+    pub(super) counts: Counts,
+    #[cfg(feature = "planted-bugs")]
+    pub(super) bug: Option<super::planted::Bug>,
+}
+
+impl Core {
+    /// Starts a replica on an empty store or on the store of an earlier incarnation.
+    ///
+    /// # Errors
+    /// The stored clock cannot be read.
+    pub fn open(options: Options, start: Start, now: Now, store: &mut dyn Store) -> Result<Self, Fault> {
+        let mut state = match store.get(Table::Clock, STATE_KEY)? {
+            Some(record) => Decoder::whole(&record, State::read).ok_or(Fault::Damaged(Table::Clock))?,
+            None => State::new(now.wall_ms),
+        };
+        state.ready &= state.data == start.data;
+        state.data = start.data;
+        let incarnation = mix(mix(start.entropy, options.node.0), start.data.0);
+        let mut core = Self {
+            options,
+            state,
+            disk: Disk::default(),
+            incarnation,
+            started: now.mono,
+            last_dot: Dot::default(),
+            last_id: incarnation >> 24,
+            others: Vec::new(),
+            peers: BTreeMap::new(),
+            joining: Joining::new(now.mono),
+            unindexed: Vec::new(),
+            writes: Writes::new(incarnation >> 24),
+            reads: BTreeMap::new(),
+            reads_after: Vec::new(),
+            last_round: None,
+            transfer: None,
+            scrub: None,
+            discard_from: Bytes::new(),
+            awaits_retirement: false,
+            next_task_ms: 0,
+            counts: Counts::default(),
+            #[cfg(feature = "planted-bugs")]
+            bug: None,
+        };
+        core.begin_era(now.wall_ms);
+        core.list_peers(now.mono);
+        Ok(core)
+    }
+
+    /// Activates a deliberate bug.
+    #[cfg(feature = "planted-bugs")]
+    pub fn plant(&mut self, bug: super::planted::Bug) {
+        self.bug = Some(bug);
+        if planted!(self, ReuseActor) {
+            self.reuse_actor();
+        }
+    }
+
+    /// Processes one input and appends the resulting effects to `effects`.
+    ///
+    /// # Errors
+    /// The store cannot be read. The runner must stop the replica.
+    pub fn step(
+        &mut self,
+        now: Now,
+        input: Input,
+        store: &mut dyn Store,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Fault> {
+        let step = &mut Step { now, store, effects };
+        match input {
+            Input::Tick => self.tick(step),
+            Input::Flush => self.flush(step),
+            Input::Persisted(id) => self.persisted(step, id),
+            Input::Configuration(configuration) => {
+                let membership = Membership {
+                    version: configuration.version,
+                    replicas: configuration.replicas,
+                    in_sync: configuration.in_sync,
+                };
+                self.configure(step, membership);
+                Ok(())
+            }
+            Input::Alter(options) => {
+                self.options = *options;
+                Ok(())
+            }
+            Input::Message { from, message } => self.receive(step, from, &message),
+            Input::Write { id, requests, deadline } => self.write(step, id, &requests, deadline),
+            Input::Read { id, request, deadline } => self.read(step, id, request, deadline),
+        }
+    }
+
+    /// Whether the core has staged changes or messages to send.
+    #[must_use]
+    pub fn needs_flush(&self) -> bool {
+        self.disk.dirty || self.writes.is_open() || self.peers.values().any(Peer::has_mail)
+    }
+
+    /// The core needs no tick before this time. Every other input can change it.
+    #[must_use]
+    pub fn next_tick(&self) -> Mono {
+        let is_waiting = self.waiting() > 0 || self.transfer.is_some() || self.scrub.is_some();
+        let is_joining = !self.state.ready && !self.is_removed();
+        let has_work = is_waiting || is_joining || self.has_chores() || self.peers.values().any(Peer::needs_ticks);
+        match self.last_round {
+            Some(last) if !has_work => last + self.round_interval(),
+            _ => Mono(0),
+        }
+    }
+
+    /// Whether the replica has taken over the data and serves requests.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.state.ready
+    }
+
+    /// The writes that the replica has seen, including those that are not durable yet.
+    #[must_use]
+    pub fn clock(&self) -> &Clock {
+        &self.state.clock
+    }
+
+    /// Counts of events since the core started.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// What the replica stores.
+    #[must_use]
+    pub fn totals(&self) -> Totals {
+        self.state.totals
+    }
+
+    /// The replica's view of itself and its group.
+    #[must_use]
+    pub fn status(&self, now: Mono) -> Status {
+        Status {
+            data: self.state.data,
+            version: self.state.membership.version,
+            ready: self.state.ready,
+            handed_over: self.has_handed_over(),
+            staleness: self.fresh_at(now).map(|at| self.staleness(now, at)),
+            actors: self.state.clock.actors().len(),
+            indexed: self.unreported(),
+            waiting: self.waiting(),
+            peers: self
+                .others
+                .iter()
+                .filter_map(|node| self.peer_status(now, *node))
+                .collect(),
+            totals: self.state.totals,
+            counts: self.counts,
+        }
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.writes.waiting + self.reads.len()
+    }
+
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn tick(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
+        self.tick_writes(step);
+        self.tick_reads(step)?;
+        self.tick_membership(step);
+        if self.state.discarding {
+            return self.discard_page(step);
+        }
+        self.tick_repair(step)?;
+        self.tick_scrub(step)?;
+        self.collect(step, Self::CHORES_PER_TICK)
+    }
+
+    fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
+        if self.disk.dirty {
+            self.sweep(step, Self::CHORES_PER_FLUSH)?;
+        }
+        self.close_batch(step.now.mono);
+        if self.disk.dirty {
+            self.store_index(step);
+            step.store.set(Table::Clock, STATE_KEY, Some(self.state.encode()));
+            self.disk.written = self.disk.written.next();
+            self.disk.dirty = false;
+            self.disk.bases.push_back((self.disk.written, self.state.clock.base()));
+            step.effects.push(Effect::Persist(self.disk.written));
+        }
+        self.send_mail(step);
+        Ok(())
+    }
+
+    fn persisted(&mut self, step: &mut Step<'_>, id: WriteId) -> Result<(), Fault> {
+        self.disk.persisted = self.disk.persisted.max(id);
+        while let Some((_, base)) = self.disk.bases.pop_front_if(|(write, _)| *write <= id) {
+            self.disk.base = base;
+        }
+        while let Some((_, to, body)) = self.disk.held.pop_front_if(|(write, ..)| *write <= id) {
+            self.peer(to).post(body);
+        }
+        self.complete_persisted_writes(step);
+        self.join(step);
+        let released: Vec<_> = self.reads_after.extract_if(.., |(write, _)| *write <= id).collect();
+        released.into_iter().try_for_each(|(_, id)| self.resume_read(step, id))
+    }
+
+    fn receive(&mut self, step: &mut Step<'_>, from: NodeId, message: &Message) -> Result<(), Fault> {
+        let mut decoder = Decoder::new(&message.0);
+        let Some(mut header) = Header::read(&mut decoder).filter(|_| from != self.options.node) else {
+            return Ok(());
+        };
+        if let Some(membership) = header.membership.take() {
+            self.adopt(step, membership);
+        }
+        let peer = self.peer(from);
+        (peer.heard, peer.version) = (Some(step.now.mono), header.version);
+        let is_silent = peer.is_silent;
+        let is_outdated = header.version > self.state.membership.version;
+        if is_silent || is_outdated {
+            self.probe_soon(step.now.mono, from);
+        }
+        if is_outdated {
+            // The probe shows the old version to the sender, which then includes its configuration.
+            return Ok(());
+        }
+        self.follow_eras(step, &header)?;
+        while !decoder.is_done() && !self.state.discarding {
+            let Some(body) = Body::read(&mut decoder) else {
+                break;
+            };
+            self.receive_body(step, from, &header, body)?;
+        }
+        Ok(())
+    }
+
+    fn receive_body(&mut self, step: &mut Step<'_>, from: NodeId, header: &Header, body: Body) -> Result<(), Fault> {
+        match body {
+            Body::Store { id, objects } => return self.on_store(step, from, header, id, &objects),
+            Body::Stored { id, responder } => self.on_stored(step, from, id, responder),
+            Body::Get { id, wants_base, keys } => return self.on_get(step, from, id, wants_base, keys),
+            Body::Got(page) => return self.on_got(step, from, header, &page),
+            Body::Fetch(fetch) => return self.on_fetch(step, from, &fetch),
+            Body::Fetched(page) => return self.on_fetched(step, from, header, &page),
+            Body::Probe(probe) => self.on_probe(step, from, probe),
+            Body::Report(report) => return self.on_report(step, from, report),
+            Body::Pull { id, clock } => return self.on_pull(step, from, id, &clock),
+            Body::Pulled { id, objects } => return self.on_pulled(step, from, header, id, &objects),
+        }
+        Ok(())
+    }
+}

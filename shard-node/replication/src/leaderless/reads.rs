@@ -1,0 +1,596 @@
+//! Gets and scans. The replica merges what its peers return into its own store, and then answers from that store.
+//!
+//! A read therefore repairs the replica that serves it. The replica also sends the merged object to each peer that
+//! returned less. A response waits until its writes are durable here, so that a session never sees a write vanish.
+
+use super::context::Context;
+use super::contract::{Effect, Fault, Reply, RequestId, Table};
+use super::core::{Core, Step};
+use super::message::{Body, Entry, Fetch, Header, Objects, Page};
+use super::object::Object;
+use super::records::decode_stored;
+use super::writes::invalid;
+use bytes::Bytes;
+use fulcrum_types::{
+    Answer, Level, Mode, Mono, NodeId, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
+    VersionVector, WriteId,
+};
+use std::time::Duration;
+
+/// Maximum size of the objects that a get of several keys returns.
+const GET_BYTES: usize = 8 * 1024 * 1024;
+/// One round of a scan examines this many records more than it may return, because some have no value.
+const SKIPPED_RECORDS: usize = 64;
+/// A scan that has skipped so many records in one step continues with the next tick. Other groups share the thread.
+const SKIPPED_PER_STEP: usize = 8192;
+
+/// The response to a read as the local store gave it at one moment.
+#[derive(Debug)]
+struct Draft {
+    answer: Answer,
+    siblings: usize,
+    /// The write after which the response is durable.
+    after: WriteId,
+    /// What [`Core::fresh_at`] was at that moment.
+    fresh_at: Option<Mono>,
+    /// The store covered the session's clock at that moment.
+    covers_session: bool,
+}
+
+/// A read that waits for peers or for the disk.
+#[derive(Debug)]
+pub(super) struct PendingRead {
+    id: RequestId,
+    /// `acceptable` holds the levels that were not tried yet. A scan's `start` skips ranges without rows.
+    request: ReadRequest,
+    deadline: Mono,
+    level_since: Mono,
+    /// When the replica last asked its peers.
+    asked: Option<Mono>,
+    rounds: u32,
+    /// The peers whose objects are merged.
+    responders: Vec<NodeId>,
+    /// The union of their bases, if the session needs them.
+    bases: VersionVector,
+    /// A scan ends before this key, because the page of a responder ended there.
+    cut: Option<Bytes>,
+    /// The writes that the response depends on.
+    clock: VersionVector,
+    /// The last draft lacks a sibling that its context names. That sibling may have replaced a write which the read
+    /// must not miss, so the draft proves neither a bound nor a session.
+    lacks_sibling: bool,
+    draft: Option<Draft>,
+}
+
+impl PendingRead {
+    fn reply(self, step: &mut Step<'_>, result: Result<Reply, RequestError>) {
+        step.effects.push(Effect::Reply { id: self.id, result });
+    }
+}
+
+/// What a read needs next.
+enum Next {
+    Peers,
+    Disk(WriteId),
+    Tick,
+    Done(Result<Reply, RequestError>),
+}
+
+impl Core {
+    pub(super) fn read(
+        &mut self,
+        step: &mut Step<'_>,
+        id: RequestId,
+        request: ReadRequest,
+        deadline: Mono,
+    ) -> Result<(), Fault> {
+        let read = PendingRead {
+            id,
+            request,
+            deadline,
+            level_since: step.now.mono,
+            asked: None,
+            rounds: 0,
+            responders: Vec::new(),
+            bases: VersionVector::new(),
+            cut: None,
+            clock: VersionVector::new(),
+            lacks_sibling: false,
+            draft: None,
+        };
+        if let Err(error) = self.admit(step.now.mono, deadline, 1) {
+            read.reply(step, Err(error));
+            return Ok(());
+        }
+        let id = self.next_id();
+        self.advance(step, id, read)
+    }
+
+    pub(super) fn resume_read(&mut self, step: &mut Step<'_>, id: u64) -> Result<(), Fault> {
+        match self.reads.remove(&id) {
+            Some(read) => self.advance(step, id, read),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn tick_reads(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
+        self.reads_after.clear();
+        let reads = std::mem::take(&mut self.reads);
+        reads
+            .into_iter()
+            .try_for_each(|(id, read)| self.advance(step, id, read))
+    }
+
+    fn advance(&mut self, step: &mut Step<'_>, mut id: u64, mut read: PendingRead) -> Result<(), Fault> {
+        let now = step.now.mono;
+        match self.evaluate(step, &mut read)? {
+            Next::Done(result) => {
+                read.reply(step, result);
+                return Ok(());
+            }
+            Next::Disk(write) => self.reads_after.push((write, id)),
+            Next::Tick => {}
+            Next::Peers if read.asked.is_some_and(|at| now.since(at) < self.options.retry_after) => {}
+            Next::Peers => {
+                if read.asked.is_none() {
+                    // Responses to an earlier round of a scan concern another range.
+                    id = self.next_id();
+                }
+                if let Err(error) = self.ask_peers(step, id, &mut read)? {
+                    read.reply(step, Err(error));
+                    return Ok(());
+                }
+            }
+        }
+        self.reads.insert(id, read);
+        Ok(())
+    }
+
+    fn evaluate(&mut self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Next, Fault> {
+        let now = step.now.mono;
+        if !self.state.ready {
+            return Ok(Next::Done(Err(RequestError::NotReady)));
+        }
+        if now >= read.deadline {
+            return Ok(Next::Done(Err(RequestError::DeadlineExceeded)));
+        }
+        let page = match read.request.query {
+            Query::Scan { limit, .. } => limit as usize + SKIPPED_RECORDS,
+            _ => 0,
+        };
+        let mut skipped = 0;
+        loop {
+            let required = match self.required(now, read) {
+                Ok(Some(required)) => required,
+                Ok(None) => return Ok(Next::Peers),
+                Err(error) if read.request.acceptable.is_empty() => return Ok(Next::Done(Err(error))),
+                Err(_) => {
+                    read.request.level = read.request.acceptable.remove(0);
+                    read.level_since = now;
+                    continue;
+                }
+            };
+            let draft = match read.draft.take() {
+                Some(draft) => draft,
+                None if skipped >= SKIPPED_PER_STEP => return Ok(Next::Tick),
+                None => match self.draft(step, read)? {
+                    Some(Ok(draft)) if read.lacks_sibling => {
+                        read.draft = Some(draft);
+                        continue;
+                    }
+                    Some(Ok(draft)) => draft,
+                    Some(Err(error)) => return Ok(Next::Done(Err(error))),
+                    None => {
+                        skipped += page;
+                        continue;
+                    }
+                },
+            };
+            if draft.after <= self.disk.persisted {
+                return Ok(Next::Done(Ok(self.reply_to(now, read, draft, required))));
+            }
+            return Ok(Next::Disk(read.draft.insert(draft).after));
+        }
+    }
+
+    /// The number of replicas that the read's level requires, or `None` while it must wait for more of them.
+    fn required(&mut self, now: Mono, read: &mut PendingRead) -> Result<Option<usize>, RequestError> {
+        let (level, asked) = (read.request.level, (read.request.quorum as usize).max(1));
+        let is_late = now.since(read.level_since) >= self.options.catch_up_within;
+        let (required, is_proved) = match level {
+            Level::Linearizable => {
+                let mode = Mode::Leaderless;
+                return Err(RequestError::IllegalLevel { level, mode });
+            }
+            Level::Eventual => (asked, true),
+            Level::Session => {
+                read.draft.take_if(|draft| !draft.covers_session);
+                let is_covered = read.draft.is_some() || self.covers_session(read);
+                (
+                    asked.max(self.read_quorum()),
+                    is_covered && (!read.lacks_sibling || self.is_complete(read)),
+                )
+            }
+            Level::Bounded(bound) => {
+                let is_fresh = |at: Option<Mono>| at.is_some_and(|at| self.staleness(now, at) <= bound);
+                let is_complete = self.is_complete(read);
+                read.draft.take_if(|draft| !is_complete && !is_fresh(draft.fresh_at));
+                if is_complete || read.draft.is_some() || (!read.lacks_sibling && is_fresh(self.fresh_at(now))) {
+                    (asked, true)
+                } else {
+                    self.probe_all_soon(now);
+                    let complete = self.complete_quorum().filter(|quorum| *quorum <= self.reachable());
+                    (asked.max(complete.ok_or_else(|| self.cannot_serve(now, level))?), false)
+                }
+            }
+        };
+        if is_proved && read.responders.len() + 1 >= required {
+            return Ok(Some(required));
+        }
+        if self.reachable() < required {
+            self.probe_all_soon(now);
+            return Err(self.no_quorum(required));
+        }
+        if !is_proved && (is_late || self.reachable() == 1) {
+            return Err(self.cannot_serve(now, level));
+        }
+        Ok(None)
+    }
+
+    fn cannot_serve(&mut self, now: Mono, level: Level) -> RequestError {
+        self.probe_all_soon(now);
+        let bound = self.fresh_at(now).map(|at| self.staleness(now, at));
+        let hint = None;
+        RequestError::CannotServe { level, bound, hint }
+    }
+
+    /// Whether the replicas that have answered have every write that was acknowledged before the read began.
+    fn is_complete(&self, read: &PendingRead) -> bool {
+        self.complete_quorum()
+            .is_some_and(|quorum| read.responders.len() + 1 >= quorum)
+    }
+
+    fn covers_session(&self, read: &PendingRead) -> bool {
+        let seen = &read.request.seen_clock;
+        if seen.is_empty() || self.disk.base.covers_all(seen) || planted!(self, IgnoreSession) {
+            return true;
+        }
+        let base = self.state.clock.base();
+        seen.iter().all(|dot| base.covers(dot) || read.bases.covers(dot))
+    }
+
+    fn reply_to(&self, now: Mono, read: &mut PendingRead, draft: Draft, required: usize) -> Reply {
+        let (staleness, basis) = match draft.fresh_at {
+            _ if self.is_complete(read) => (Some(Duration::ZERO), StalenessBasis::Quorum),
+            Some(at) => (Some(self.staleness(now, at)), StalenessBasis::Repair),
+            None => (None, StalenessBasis::None),
+        };
+        let mut replicas = std::mem::take(&mut read.responders);
+        replicas.push(self.options.node);
+        replicas.sort_unstable();
+        Reply {
+            answer: draft.answer,
+            achieved: read.request.level,
+            replicas,
+            quorum: QuorumReceipt {
+                required: required as u32,
+                siblings: draft.siblings as u32,
+                clock: std::mem::take(&mut read.clock),
+            },
+            staleness,
+            basis,
+            rounds: read.rounds,
+        }
+    }
+
+    /// Reads the response from the local store. Returns `None` if a scan has found no row yet and continues.
+    fn draft(&self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Option<Result<Draft, RequestError>>, Fault> {
+        let answer = match &read.request.query {
+            Query::Get { keys, .. } => match load_all(step, keys)? {
+                Some(objects) => self.answer_get(step, read, &objects),
+                None => return Ok(Some(Err(too_large()))),
+            },
+            Query::Scan { .. } => match self.answer_scan(step, read)? {
+                Some(answer) => answer,
+                None => return Ok(None),
+            },
+            Query::Current { .. } | Query::Changes(_) => return Ok(Some(Err(no_log()))),
+        };
+        Ok(Some(Ok(self.draft_of(step.now.mono, read, answer))))
+    }
+
+    fn draft_of(&self, now: Mono, read: &mut PendingRead, answer: Answer) -> Draft {
+        let is_durable = self.disk.base.covers_all(&read.clock);
+        read.clock.merge(&self.state.floor);
+        let siblings = match &answer {
+            Answer::Objects(objects) => objects.iter().map(|object| object.values.len()).max(),
+            Answer::ObjectRows { rows, .. } => rows.iter().map(|(_, object)| object.values.len()).max(),
+            _ => None,
+        };
+        Draft {
+            answer,
+            siblings: siblings.unwrap_or(0),
+            after: if is_durable { WriteId::ZERO } else { self.disk.barrier() },
+            fresh_at: self.fresh_at(now).filter(|_| !read.lacks_sibling),
+            covers_session: self.covers_session(read),
+        }
+    }
+
+    fn answer_get(&self, step: &Step<'_>, read: &mut PendingRead, objects: &[(Bytes, Object)]) -> Answer {
+        read.lacks_sibling = objects.iter().any(|(_, object)| object.lacks_sibling());
+        let shown = |(key, object): &(Bytes, Object)| self.show(key, object, step.now.wall_ms, &mut read.clock);
+        Answer::Objects(objects.iter().map(shown).collect())
+    }
+
+    fn answer_scan(&self, step: &mut Step<'_>, read: &mut PendingRead) -> Result<Option<Answer>, Fault> {
+        let Query::Scan {
+            start,
+            end,
+            limit,
+            max_bytes,
+        } = &mut read.request.query
+        else {
+            return Ok(None);
+        };
+        let (limit, range) = (
+            (*limit as usize).max(1),
+            (&start[..], &read.cut.as_ref().unwrap_or(end)[..]),
+        );
+        let (records, next) = step.records(Table::Objects, range, limit + SKIPPED_RECORDS, *max_bytes as usize)?;
+        let (mut rows, mut next) = (Vec::new(), next.or_else(|| read.cut.clone()));
+        for (key, record) in records {
+            let slots = read.request.slots.as_deref();
+            if slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
+                continue;
+            }
+            if rows.len() == limit {
+                next = Some(key);
+                break;
+            }
+            let object = decode_stored(&record)?;
+            read.lacks_sibling |= object.lacks_sibling();
+            let siblings = self.show(&key, &object, step.now.wall_ms, &mut read.clock);
+            if !siblings.values.is_empty() {
+                rows.push((key, siblings));
+            }
+        }
+        let complete = next.is_none();
+        let Some(next) = next.filter(|_| rows.is_empty()) else {
+            return Ok(Some(Answer::ObjectRows { rows, complete }));
+        };
+        *start = next;
+        (read.asked, read.cut, read.bases) = (None, None, VersionVector::new());
+        read.responders.clear();
+        read.level_since = step.now.mono;
+        Ok(None)
+    }
+
+    /// What a client sees of an object. Adds the dots of its versions to `clock`.
+    fn show(&self, key: &[u8], object: &Object, wall_ms: u64, clock: &mut VersionVector) -> Siblings {
+        if object.is_empty() {
+            return Siblings::default();
+        }
+        let seen = object.versions.iter().filter(|version| version.is_seen());
+        seen.for_each(|version| clock.observe(version.dot));
+        Siblings {
+            values: object.values(self.options.conflicts, wall_ms),
+            context: Context::of(self.options.group, object, &self.state.floor, |_| false).encode(key),
+        }
+    }
+
+    /// Asks all members, so that a dead one causes no pause.
+    fn ask_peers(
+        &mut self,
+        step: &mut Step<'_>,
+        id: u64,
+        read: &mut PendingRead,
+    ) -> Result<Result<(), RequestError>, Fault> {
+        let (now, wants_base) = (step.now.mono, !self.covers_session(read));
+        read.asked = Some(now);
+        read.rounds += 1;
+        let body = match &read.request.query {
+            Query::Get { keys, .. } => {
+                let Some(objects) = load_all(step, keys)? else {
+                    return Ok(Err(too_large()));
+                };
+                let answer = self.answer_get(step, read, &objects);
+                read.draft = Some(self.draft_of(now, read, answer));
+                let keys = objects
+                    .into_iter()
+                    .map(|(key, object)| (key, object.digest()))
+                    .collect();
+                Body::Get { id, wants_base, keys }
+            }
+            Query::Scan {
+                start,
+                end,
+                limit,
+                max_bytes,
+            } => Body::Fetch(Fetch {
+                id,
+                start: start.clone(),
+                end: end.clone(),
+                limit: *limit as usize + SKIPPED_RECORDS,
+                max_bytes: *max_bytes as usize,
+                checksum: None,
+                is_repair: false,
+            }),
+            Query::Current { .. } | Query::Changes(_) => return Ok(Err(no_log())),
+        };
+        let body = body.encode();
+        for member in self
+            .state
+            .membership
+            .in_sync
+            .iter()
+            .filter(|member| member.node != self.options.node)
+        {
+            self.peers.entry(member.node).or_default().ask(now, body.clone());
+        }
+        Ok(Ok(()))
+    }
+
+    pub(super) fn on_get(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        id: u64,
+        wants_base: bool,
+        keys: Vec<(Bytes, u64)>,
+    ) -> Result<(), Fault> {
+        let (mut entries, mut next, mut bytes) = (Vec::new(), None, 0);
+        for (key, digest) in keys.into_iter().filter(|_| self.state.ready) {
+            let object = step.record(&key)?;
+            if decode_stored(&object)?.digest() == digest {
+                continue;
+            }
+            bytes += object.len() + key.len();
+            if bytes > GET_BYTES && !entries.is_empty() {
+                next = Some(key);
+                break;
+            }
+            entries.push(Entry::new(key, object));
+        }
+        let page = Page {
+            id,
+            responder: self.responder(),
+            base: if wants_base {
+                self.state.clock.base()
+            } else {
+                VersionVector::new()
+            },
+            objects: match entries.is_empty() {
+                true => Objects::default(),
+                false => self.objects(entries),
+            },
+            next,
+            is_equal: false,
+        };
+        self.peer(from).post(Body::Got(page).encode());
+        Ok(())
+    }
+
+    /// Merges a response to a get, also if the get is already answered.
+    pub(super) fn on_got(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+    ) -> Result<(), Fault> {
+        self.peer(from).answered();
+        let entries = &page.objects.entries;
+        if !self.repair_by_read(step, from, header, page, entries)? {
+            return Ok(());
+        }
+        let Some(mut read) = self.reads.remove(&page.id) else {
+            return Ok(());
+        };
+        if !entries.is_empty() {
+            (read.draft, read.lacks_sibling) = (None, false);
+        }
+        if page.next.is_none() {
+            self.count_response(from, page, &mut read);
+        }
+        self.advance(step, page.id, read)
+    }
+
+    /// Merges the page of a scan.
+    pub(super) fn on_scanned(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+    ) -> Result<(), Fault> {
+        let read = self.reads.get(&page.id).filter(|read| read.asked.is_some());
+        let Some(Query::Scan { start, end, .. }) = read.map(|read| &read.request.query) else {
+            return Ok(());
+        };
+        let (entries, next) = Self::with_absent_keys(step, (start, end), page)?;
+        if !self.counts_for_reads(from, page.responder) || !self.repair_by_read(step, from, header, page, &entries)? {
+            return Ok(());
+        }
+        let Some(mut read) = self.reads.remove(&page.id) else {
+            return Ok(());
+        };
+        read.cut = read.cut.take().into_iter().chain(next).min();
+        (read.draft, read.lacks_sibling) = (None, false);
+        self.count_response(from, page, &mut read);
+        self.advance(step, page.id, read)
+    }
+
+    fn count_response(&self, from: NodeId, page: &Page, read: &mut PendingRead) {
+        if !self.counts_for_reads(from, page.responder) {
+            return;
+        }
+        read.bases.merge(&page.base);
+        if !read.responders.contains(&from) {
+            read.responders.push(from);
+        }
+    }
+
+    /// Merges a peer's objects, and sends the results to the peers that have less. Returns whether all were accepted.
+    fn repair_by_read(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+        entries: &[Entry],
+    ) -> Result<bool, Fault> {
+        if entries.is_empty() {
+            return Ok(header.clean >= self.state.clock.forgotten);
+        }
+        let Some(sender) = self.sender(header, &page.objects) else {
+            return Ok(false);
+        };
+        let (mut repairs, mut news, mut accepted) = (Vec::new(), Vec::new(), true);
+        for entry in entries {
+            let merged = self.merge_entry(step, &sender, entry)?;
+            accepted &= merged.is_some();
+            let Some(merged) = merged else { continue };
+            self.counts.read_repairs += u64::from(merged.changed) + u64::from(merged.sender_differs);
+            let repair = || Entry::new(entry.key.clone(), merged.record.clone());
+            repairs.extend(merged.sender_differs.then(repair));
+            news.extend(merged.changed.then(repair));
+        }
+        self.send_repairs(repairs, |node| node == from);
+        // A peer that had the same as this replica has returned no object, and now has less.
+        self.send_repairs(news, |node| node != from);
+        Ok(accepted)
+    }
+
+    fn send_repairs(&mut self, entries: Vec<Entry>, is_recipient: impl Fn(NodeId) -> bool) {
+        for objects in self.parts(entries).into_iter().filter(|part| !part.entries.is_empty()) {
+            let body = Body::Store { id: None, objects }.encode();
+            for node in self.others.iter().filter(|node| is_recipient(**node)) {
+                self.peers.entry(*node).or_default().post(body.clone());
+            }
+        }
+    }
+}
+
+/// The objects of a get, or `None` if they are too large for one response.
+fn load_all(step: &mut Step<'_>, keys: &[Bytes]) -> Result<Option<Vec<(Bytes, Object)>>, Fault> {
+    let (mut objects, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    for key in keys {
+        let object = decode_stored(&step.record(key)?)?;
+        bytes += object.value_bytes();
+        if bytes > GET_BYTES && !objects.is_empty() {
+            return Ok(None);
+        }
+        objects.push((key.clone(), object));
+    }
+    Ok(Some(objects))
+}
+
+fn too_large() -> RequestError {
+    invalid(&format!(
+        "the values exceed the limit of {GET_BYTES} bytes; read fewer keys per request"
+    ))
+}
+
+fn no_log() -> RequestError {
+    invalid("a leaderless group has no log to follow")
+}

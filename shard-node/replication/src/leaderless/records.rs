@@ -1,0 +1,386 @@
+//! The stored state of a replica: objects, the dot index, tasks, and one record for everything else.
+
+use super::clock::Clock;
+use super::codec::{Decoder, Encode};
+use super::collect::Garbage;
+use super::contract::{Fault, Table, Totals};
+use super::core::{Core, Step};
+use super::message::{Entry, Membership};
+use super::object::{Object, Version};
+use bytes::Bytes;
+use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector};
+
+/// The key of the only record in [`Table::Clock`].
+pub(super) const STATE_KEY: &[u8] = b"s";
+/// Maximum number of dots in one record of the dot index.
+pub(super) const RUN_LENGTH: usize = 256;
+/// Size of an encoded dot in a key.
+pub(super) const DOT_BYTES: usize = 16;
+/// Prefix in [`Table::Tasks`] of a time and a key that has garbage at that time.
+pub(super) const TIMED: u8 = 0;
+/// Prefix in [`Table::Tasks`] of a dot that an object contains and the clock does not list yet.
+pub(super) const UNLISTED: u8 = 1;
+
+/// The record in [`Table::Clock`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct State {
+    pub data: DataId,
+    /// The replica has taken over the data of its peers.
+    pub ready: bool,
+    pub clock: Clock,
+    /// The writes that every replica has. Every object's context includes them.
+    pub floor: VersionVector,
+    /// The part of the floor whose records in [`Table::Dots`] are removed.
+    pub swept: VersionVector,
+    /// The first actor id of the era in which the replica writes.
+    pub era: DataId,
+    /// The replica accepts unknown writes of actors below this id only from replicas that have sealed them too.
+    pub sealed: DataId,
+    /// The replica has discarded its data, because the group retired the actors below this id without it.
+    pub discarded: DataId,
+    /// Some of that data is still in the store.
+    pub discarding: bool,
+    /// Records with the prefix [`UNLISTED`] may exist.
+    pub has_unlisted: bool,
+    pub membership: Membership,
+    /// Removed replicas that may have writes which this replica lacks.
+    pub departed: Vec<NodeId>,
+    /// The configuration that removed the last of them, until all members are known to have it. Otherwise 0.
+    pub removal: ConfigVersion,
+    pub scrubbed_at_ms: u64,
+    pub totals: Totals,
+}
+
+impl State {
+    pub(super) fn new(wall_ms: u64) -> Self {
+        Self {
+            scrubbed_at_ms: wall_ms,
+            ..Self::default()
+        }
+    }
+
+    /// The replica holds no write of an actor below this id that the group has given up.
+    pub(super) fn clean(&self) -> DataId {
+        self.clock.retired.max(self.discarded)
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(320);
+        out.fixed(self.data.0);
+        out.flag(self.ready);
+        self.clock.write(&mut out);
+        out.vector(&self.floor);
+        out.vector(&self.swept);
+        out.era(self.era);
+        out.era(self.sealed);
+        out.era(self.discarded);
+        out.flag(self.discarding);
+        out.flag(self.has_unlisted);
+        self.membership.write(&mut out);
+        out.list(&self.departed, |out, node| out.number(node.0));
+        out.number(self.removal.0);
+        out.number(self.scrubbed_at_ms);
+        out.number(self.totals.keys);
+        out.number(self.totals.keys_with_siblings);
+        out.number(self.totals.bytes);
+        out.into()
+    }
+
+    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
+        Some(Self {
+            data: DataId(from.fixed()?),
+            ready: from.flag()?,
+            clock: Clock::read(from)?,
+            floor: from.vector()?,
+            swept: from.vector()?,
+            era: from.era()?,
+            sealed: from.era()?,
+            discarded: from.era()?,
+            discarding: from.flag()?,
+            has_unlisted: from.flag()?,
+            membership: Membership::read(from)?,
+            departed: from.list(|from| from.number().map(NodeId))?,
+            removal: ConfigVersion(from.number()?),
+            scrubbed_at_ms: from.number()?,
+            totals: Totals {
+                keys: from.number()?,
+                keys_with_siblings: from.number()?,
+                bytes: from.number()?,
+            },
+        })
+    }
+}
+
+/// A key of [`Table::Dots`] starts with a dot. The dot alone is the last one of a run in the index. A dot followed by
+/// a 0 and a key means that the key has garbage once the floor covers the dot.
+pub(super) fn dot_key(dot: Dot) -> Vec<u8> {
+    [dot.actor.0.to_be_bytes(), dot.counter.to_be_bytes()].concat()
+}
+
+pub(super) fn dot_of(key: &[u8]) -> Option<Dot> {
+    let (actor, rest) = key.split_first_chunk()?;
+    Some(Dot {
+        actor: DataId(u64::from_be_bytes(*actor)),
+        counter: u64::from_be_bytes(*rest.first_chunk()?),
+    })
+}
+
+/// The first key of [`Table::Dots`] after all keys that start with `dot`.
+pub(super) fn after_dot(dot: Dot) -> Vec<u8> {
+    [&dot_key(dot)[..], &[1]].concat()
+}
+
+pub(super) fn timed_key(at_ms: u64, key: &[u8]) -> Vec<u8> {
+    [&[TIMED][..], &at_ms.to_be_bytes(), key].concat()
+}
+
+/// What an object adds to the totals and to the timed tasks.
+#[derive(Clone, Copy, Debug, Default)]
+struct Footprint {
+    totals: Totals,
+    expiry: Option<u64>,
+}
+
+/// An object that was read from the store, and may be changed and stored again.
+#[derive(Debug)]
+pub(super) struct Loaded {
+    pub object: Object,
+    /// The record as it was read. Empty if there was none.
+    pub record: Bytes,
+    footprint: Footprint,
+}
+
+/// Records of a range, and the first key after them if the range has more.
+pub(super) type Records = (Vec<(Bytes, Bytes)>, Option<Bytes>);
+
+impl Step<'_> {
+    /// Reads up to `limit` records of about `max_bytes` in total, and at least one.
+    pub(super) fn records(
+        &mut self,
+        table: Table,
+        (start, end): (&[u8], &[u8]),
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<Records, Fault> {
+        let (mut records, mut next, mut bytes) = (Vec::new(), None, 0);
+        if !end.is_empty() && start >= end {
+            return Ok((records, next));
+        }
+        self.store.scan(table, start, end, &mut |key, value| {
+            bytes += key.len() + value.len();
+            let key = Bytes::copy_from_slice(key);
+            if !records.is_empty() && (records.len() >= limit || bytes > max_bytes) {
+                next = Some(key);
+                return false;
+            }
+            records.push((key, value));
+            true
+        })?;
+        Ok((records, next))
+    }
+
+    /// The record of a key. Empty if there is none.
+    pub(super) fn record(&mut self, key: &[u8]) -> Result<Bytes, Fault> {
+        Ok(self.store.get(Table::Objects, key)?.unwrap_or_default())
+    }
+}
+
+/// Decodes a record, which is empty for a key without one.
+pub(super) fn decode(record: &Bytes) -> Option<Object> {
+    match record.is_empty() {
+        true => Some(Object::default()),
+        false => Object::decode(record),
+    }
+}
+
+pub(super) fn decode_stored(record: &Bytes) -> Result<Object, Fault> {
+    decode(record).ok_or(Fault::Damaged(Table::Objects))
+}
+
+impl Core {
+    pub(super) fn load(&self, step: &mut Step<'_>, key: &[u8]) -> Result<Loaded, Fault> {
+        let record = step.record(key)?;
+        let mut object = decode_stored(&record)?;
+        let footprint = self.footprint(key, &object, &record);
+        if let Some(floor) = self.copied_floor(key) {
+            object.context.merge(floor);
+        }
+        Ok(Loaded {
+            object,
+            record,
+            footprint,
+        })
+    }
+
+    /// Stores a changed object, and schedules the removal of its garbage. Updates `loaded.record`.
+    pub(super) fn save(&mut self, step: &mut Step<'_>, key: &[u8], loaded: &mut Loaded) {
+        let object = &mut loaded.object;
+        object.context.retain(|dot| !self.state.floor.covers(dot));
+        if planted!(self, CollectEarly) && !object.versions.iter().any(Version::has_data) {
+            *object = Object::default();
+        }
+        loaded.record = if object.is_empty() {
+            Bytes::new()
+        } else {
+            object.encode()
+        };
+        let record = (!loaded.record.is_empty()).then(|| loaded.record.clone());
+        step.store.set(Table::Objects, key, record);
+        self.disk.dirty = true;
+
+        let footprint = self.footprint(key, object, &loaded.record);
+        let (old, new) = (std::mem::replace(&mut loaded.footprint, footprint), footprint);
+        let totals = &mut self.state.totals;
+        totals.keys = (totals.keys + new.totals.keys).saturating_sub(old.totals.keys);
+        totals.keys_with_siblings =
+            (totals.keys_with_siblings + new.totals.keys_with_siblings).saturating_sub(old.totals.keys_with_siblings);
+        totals.bytes = (totals.bytes + new.totals.bytes).saturating_sub(old.totals.bytes);
+        if let Some(at_ms) = old.expiry.filter(|_| old.expiry != new.expiry) {
+            step.store.set(Table::Tasks, &timed_key(at_ms, key), None);
+        }
+        if let Some(at_ms) = new.expiry.filter(|_| old.expiry != new.expiry) {
+            self.schedule(step, at_ms, key);
+        }
+        match self.garbage(object) {
+            Garbage::None => {}
+            Garbage::Now => self.schedule(step, 0, key),
+            Garbage::After(dot) => {
+                self.note_awaited(object, dot);
+                let task = [&dot_key(dot)[..], &[0], key].concat();
+                step.store.set(Table::Dots, &task, Some(Bytes::new()));
+            }
+        }
+    }
+
+    fn schedule(&mut self, step: &mut Step<'_>, at_ms: u64, key: &[u8]) {
+        step.store.set(Table::Tasks, &timed_key(at_ms, key), Some(Bytes::new()));
+        self.next_task_ms = self.next_task_ms.min(at_ms);
+    }
+
+    fn footprint(&self, key: &[u8], object: &Object, record: &[u8]) -> Footprint {
+        let values = object.value_count(self.options.conflicts);
+        let totals = Totals {
+            keys: u64::from(values > 0),
+            keys_with_siblings: u64::from(values > 1),
+            bytes: if record.is_empty() {
+                0
+            } else {
+                (key.len() + record.len()) as u64
+            },
+        };
+        let expiry = object.first_expiry();
+        Footprint { totals, expiry }
+    }
+
+    /// Adds a write to the clock and to the dot index.
+    pub(super) fn list_dot(&mut self, dot: Dot, key: &Bytes) {
+        if self.state.clock.contains(dot) {
+            return;
+        }
+        self.state.clock.insert(dot.actor, (dot.counter, dot.counter));
+        self.unindexed.push((dot, key.clone()));
+        self.disk.dirty = true;
+    }
+
+    /// Stores the new entries of the dot index, with one record for each run of consecutive dots.
+    pub(super) fn store_index(&mut self, step: &mut Step<'_>) {
+        self.unindexed.sort_unstable_by_key(|(dot, _)| *dot);
+        let is_next = |a: &(Dot, Bytes), b: &(Dot, Bytes)| a.0.actor == b.0.actor && a.0.counter == b.0.counter - 1;
+        for run in self.unindexed.chunk_by(is_next).flat_map(|run| run.chunks(RUN_LENGTH)) {
+            let last = run[run.len() - 1].0;
+            if self.state.swept.covers(last) {
+                continue;
+            }
+            let mut keys = Vec::with_capacity(run.iter().map(|(_, key)| key.len() + 2).sum::<usize>() + 2);
+            keys.list(run, |out, (_, key)| out.bytes(key));
+            step.store.set(Table::Dots, &dot_key(last), Some(keys.into()));
+        }
+        self.unindexed.clear();
+    }
+
+    /// Merges a peer's object into the store. Returns the result, or `None` if the replica must not accept the object.
+    pub(super) fn merge_entry(
+        &mut self,
+        step: &mut Step<'_>,
+        sender: &Sender<'_>,
+        entry: &Entry,
+    ) -> Result<Option<Merged>, Fault> {
+        let Some(theirs) = decode(&entry.object) else {
+            return Ok(None);
+        };
+        let mut loaded = self.load(step, &entry.key)?;
+        let their_digest = theirs.digest();
+        if !self.admits(sender.sealed, &loaded.object, &entry.dots, &theirs) {
+            return Ok(None);
+        }
+        let rescued = self.rescue_from_forged_context(&loaded.object, &theirs);
+        let object = &mut loaded.object;
+        let is_new = |dot: &Dot| !object.context.covers(*dot) && !self.state.floor.covers(*dot);
+        let has_news = entry.dots.iter().any(is_new);
+        let counts_losers = self.options.conflicts == Conflicts::LastWriterWins;
+        let losers = if counts_losers { object.losers() } else { 0 };
+        let changed = object.merge(&self.state.floor, &theirs, sender.floor);
+        if changed || has_news {
+            object.context.merge(&sender.floor_ahead);
+            if counts_losers {
+                self.counts.dropped_writes += object.losers().saturating_sub(losers) as u64;
+            }
+            self.save(step, &entry.key, &mut loaded);
+            self.write_again(step, &entry.key, &mut loaded, rescued);
+        }
+        entry.dots.iter().for_each(|dot| self.list_dot(*dot, &entry.key));
+        for version in theirs.versions.iter().filter(|version| changed && version.is_seen()) {
+            self.list_version(step, version.dot, &entry.key);
+        }
+        Ok(Some(Merged {
+            changed,
+            sender_differs: loaded.object.digest() != their_digest,
+            record: loaded.record,
+        }))
+    }
+
+    /// Lists the dot of a version that has arrived out of order. Without that, the version would never reach the other
+    /// replicas if its actor is lost. A long repair would fragment the clock, so it postpones most of these dots.
+    fn list_version(&mut self, step: &mut Step<'_>, dot: Dot, key: &Bytes) {
+        let clock = &self.state.clock;
+        if clock.contains(dot) || self.copy_floor().is_some_and(|floor| floor.covers(dot)) {
+            return;
+        }
+        if clock.is_next(dot) || clock.ranges() < self.options.page_bytes / 1024 {
+            return self.list_dot(dot, key);
+        }
+        let task = [&[UNLISTED][..], &dot_key(dot)].concat();
+        step.store.set(Table::Tasks, &task, Some(key.clone()));
+        self.state.has_unlisted = true;
+    }
+
+    /// Lists postponed dots.
+    pub(super) fn list_postponed(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        let (tasks, next) = step.records(Table::Tasks, (&[UNLISTED], &[]), limit, usize::MAX)?;
+        for (task, key) in tasks {
+            let dot = task.get(1..).and_then(dot_of).ok_or(Fault::Damaged(Table::Tasks))?;
+            step.store.set(Table::Tasks, &task, None);
+            self.list_dot(dot, &key);
+        }
+        self.state.has_unlisted = next.is_some();
+        self.disk.dirty = true;
+        Ok(())
+    }
+}
+
+/// What a merge needs to know about the sender of objects.
+pub(super) struct Sender<'a> {
+    pub sealed: DataId,
+    pub floor: &'a VersionVector,
+    /// The entries of that floor which the recipient's base does not cover. The others tell the recipient nothing new.
+    pub floor_ahead: VersionVector,
+}
+
+/// The result of merging a peer's object.
+pub(super) struct Merged {
+    /// The local versions have changed.
+    pub changed: bool,
+    /// The sender has other versions than the merged object.
+    pub sender_differs: bool,
+    pub record: Bytes,
+}

@@ -1,0 +1,185 @@
+//! Properties of the merge, of the clock and of the encodings.
+
+use super::clock::Clock;
+use super::context::Context;
+use super::core::{Core, Step};
+use super::message::Entry;
+use super::object::Object;
+use super::records::{Sender, decode};
+use super::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
+use bytes::Bytes;
+use fulcrum_core_testing::Rng;
+use fulcrum_types::{
+    Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, VersionVector, WriteOp, WriteRequest,
+};
+use std::collections::BTreeSet;
+
+const KEY: Bytes = Bytes::from_static(b"k");
+const NO_FLOOR: &VersionVector = &VersionVector::new();
+
+/// A replica that accepts writes alone.
+fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
+    let (mut store, mut options) = (
+        MemoryStore::default(),
+        Options::new(GroupId(1), NodeId(node), conflicts, 3),
+    );
+    options.write_quorum = 1;
+    let (data, entropy) = (DataId(node), node);
+    let mut core = Core::open(options, Start { data, entropy }, Now::default(), &mut store).unwrap();
+    core.state.membership.in_sync = vec![Member::new(node, data)];
+    core.state.ready = true;
+    (core, store)
+}
+
+fn record(store: &mut MemoryStore) -> Bytes {
+    store.get(Table::Objects, &KEY).unwrap().unwrap_or_default()
+}
+
+/// The states that one key takes on three replicas, under random writes, contexts, wall clocks and merges.
+fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
+    let mut replicas = [1, 2, 3].map(|node| replica(node, conflicts));
+    let mut states = vec![Object::default()];
+    for number in 0..30 {
+        let (earlier, (core, store)) = (&states[rng.index(states.len())], &mut replicas[rng.index(3)]);
+        let (mono, wall_ms, effects) = (Mono(0), rng.below(20), &mut Vec::new());
+        let now = Now { mono, wall_ms };
+        let mutation = match conflicts {
+            _ if rng.chance(25) => Mutation::Delete,
+            Conflicts::Counter => Mutation::Increment { by: number - 10 },
+            _ => Mutation::put(number.to_string()),
+        };
+        if rng.chance(40) {
+            let (dots, object, floor_ahead) = (Vec::new(), earlier.encode(), VersionVector::new());
+            let (sealed, floor) = (DataId::ZERO, NO_FLOOR);
+            let (sender, entry) = (
+                Sender {
+                    sealed,
+                    floor,
+                    floor_ahead,
+                },
+                Entry { key: KEY, dots, object },
+            );
+            core.merge_entry(&mut Step { now, store, effects }, &sender, &entry)
+                .unwrap();
+        } else {
+            let hidden = rng.below(4);
+            let context = Context::of(GroupId(1), earlier, NO_FLOOR, |version| {
+                version.dot.counter % 4 == hidden
+            });
+            let op = WriteOp::new(KEY, mutation).with_context(context.encode(&KEY));
+            let (id, requests, deadline) = (RequestId(0), vec![WriteRequest::new(None, vec![op])], Mono(1));
+            core.step(now, Input::Write { id, requests, deadline }, store, effects)
+                .unwrap();
+            assert_eq!(*effects, [], "the write was rejected");
+        }
+        states.push(decode(&record(store)).unwrap());
+    }
+    states
+}
+
+fn merged(a: &Object, b: &Object) -> Object {
+    let mut result = a.clone();
+    result.merge(NO_FLOOR, b, NO_FLOOR);
+    result
+}
+
+/// Checks that two ways to merge three states give the same object, under each conflict option.
+fn assert_law(sides: impl Fn(&Object, &Object, &Object) -> (Object, Object)) {
+    for conflicts in [Conflicts::Siblings, Conflicts::LastWriterWins, Conflicts::Counter] {
+        let mut concurrent = 0;
+        for seed in 0..60 {
+            let rng = &mut Rng::new(seed);
+            let states = states(rng, conflicts);
+            for _ in 0..50 {
+                let [a, b, c] = [(); 3].map(|()| &states[rng.index(states.len())]);
+                let (left, right) = sides(a, b, c);
+                assert_eq!(left, right, "{conflicts}, seed {seed}");
+                concurrent += usize::from(left.versions.len() > 1);
+            }
+        }
+        assert!(
+            concurrent > 500,
+            "{conflicts}: only {concurrent} results had concurrent versions"
+        );
+    }
+}
+
+#[test]
+fn merge_is_commutative() {
+    assert_law(|a, b, _| (merged(a, b), merged(b, a)));
+}
+
+#[test]
+fn merge_is_associative() {
+    assert_law(|a, b, c| (merged(&merged(a, b), c), merged(a, &merged(b, c))));
+}
+
+#[test]
+fn merge_is_idempotent() {
+    assert_law(|a, _, _| (merged(a, a), a.clone()));
+    assert_law(|a, b, _| (merged(&merged(a, b), b), merged(a, b)));
+}
+
+#[test]
+fn clock_behaves_like_a_set_of_dots() {
+    let random = |rng: &mut Rng| {
+        let (mut clock, mut set) = (Clock::default(), BTreeSet::new());
+        for _ in 0..rng.below(25) {
+            let (actor, first) = (DataId(rng.below(2)), 1 + rng.below(20));
+            let last = first + rng.below(4);
+            clock.insert(actor, (first, last));
+            set.extend((first..=last).map(|counter| Dot { actor, counter }));
+        }
+        (clock, set)
+    };
+    for seed in 0..500 {
+        let rng = &mut Rng::new(seed);
+        let ((a, in_a), (b, in_b)) = (random(rng), random(rng));
+        let dots = |(actor, (first, last))| (first..=last).map(move |counter| Dot { actor, counter });
+        assert_eq!(
+            a.without(&b, DataId::ZERO).flat_map(dots).collect::<BTreeSet<_>>(),
+            &in_a - &in_b
+        );
+        assert_eq!(a.includes(&b), in_a.is_superset(&in_b));
+        assert!(dots((DataId(1), (1, 30))).all(|dot| a.contains(dot) == in_a.contains(&dot)));
+        let gap = dots((DataId(1), (1, 30))).find(|dot| !in_a.contains(dot)).unwrap();
+        assert_eq!(a.base().get(DataId(1)), gap.counter - 1);
+        assert_eq!(Clock::decode(&a.encode()), Some(a));
+    }
+}
+
+#[test]
+fn retirement_replaces_the_entries_of_older_actors() {
+    let dot = |actor, counter| Dot {
+        actor: DataId(actor),
+        counter,
+    };
+    let (mut token, mut floor) = (VersionVector::from_iter([dot(1, 5), dot(7, 2)]), VersionVector::new());
+    floor.retire_below(DataId(7));
+    assert!(!token.covers_all(&floor));
+    token.merge(&floor);
+    assert_eq!(Vec::from_iter(token.actors()), [dot(7, 2)]);
+    assert!(token.covers(dot(6, 99)) && !token.covers(dot(7, 3)) && token.covers_all(&floor));
+    assert_eq!(token.iter().chain([dot(2, 1)]).collect::<VersionVector>(), token);
+}
+
+#[test]
+fn encodings_survive_a_round_trip_and_damage_causes_no_panic() {
+    for conflicts in [Conflicts::Siblings, Conflicts::Counter] {
+        let rng = &mut Rng::new(1);
+        for object in states(rng, conflicts) {
+            let context = Context::of(GroupId(1), &object, NO_FLOOR, |_| false);
+            assert_eq!(Object::decode(&object.encode()).as_ref(), Some(&object));
+            assert_eq!(Context::decode(&KEY, &context.encode(&KEY)).as_ref(), Some(&context));
+            let mut damage = |bytes: Bytes| {
+                let (mut bytes, at) = (bytes.to_vec(), rng.index(bytes.len()));
+                bytes[at] ^= 1 << rng.below(8);
+                Bytes::from(bytes)
+            };
+            for _ in 0..100 {
+                assert_eq!(Context::decode(&KEY, &damage(context.encode(&KEY))), None);
+                Object::decode(&damage(object.encode())).map(|damaged| damaged.values(conflicts, 0));
+            }
+        }
+    }
+}

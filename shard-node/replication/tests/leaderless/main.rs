@@ -1,0 +1,6 @@
+//! Tests of the leaderless core: scenarios for single guarantees, and a seeded simulation with faults.
+
+mod ledger;
+mod scenarios;
+mod simulation;
+mod world;

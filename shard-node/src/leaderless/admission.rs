@@ -1,0 +1,282 @@
+//! Checks requests before they reach the core, and adds receipts to the core's responses. A request that fails a check
+//! was not applied.
+
+use super::LeaderlessService;
+use crate::bugs::Bug;
+use crate::event::{Observation, RequestId};
+use crate::kv::scan_bounds;
+use crate::log::ReplicaFault;
+use crate::node::NodeContext;
+use bytes::Bytes;
+use fulcrum_common::key::{validate_keys, validate_writes};
+use fulcrum_replication::leaderless::{self, Input, Reply};
+use fulcrum_types::{
+    Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,
+    QuorumReceipt, ReadRequest, Receipt, RequestError, Role, Siblings, Slot, SlotSet, StalenessBasis, WriteRequest,
+};
+use std::time::Duration;
+
+/// The node fails a request this long after its deadline. The core answers earlier, and its error names the cause.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+/// A request that the core has not answered yet.
+pub(super) struct PendingRequest {
+    arrived: Mono,
+    level: Level,
+    kind: RequestKind,
+}
+
+enum RequestKind {
+    Write,
+    /// The slot and the length of each key.
+    Get(Vec<(Slot, usize)>),
+    Scan(Box<SlotSet>),
+}
+
+impl PendingRequest {
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self.kind, RequestKind::Write)
+    }
+}
+
+impl LeaderlessService {
+    /// Validates and starts a request. [`NodeContext::admit`] has already run the checks that do not depend on the
+    /// group.
+    pub(crate) fn request(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        request: GroupRequest,
+    ) -> Result<(), ReplicaFault> {
+        let deadline = now.mono + request.deadline;
+        if let Err(error) = self.check_request(node, &request) {
+            node.reply(id, Err(error));
+            return Ok(());
+        }
+        let core_id = leaderless::RequestId(id.0);
+        let admitted = match request.operation {
+            Operation::Write(requests) => self.admit_writes(node, now.mono, &requests).map(|()| {
+                let id = core_id;
+                (
+                    Level::Eventual,
+                    RequestKind::Write,
+                    Input::Write { id, requests, deadline },
+                )
+            }),
+            Operation::Read(mut request) => self.admit_read(node, &mut request).map(|kind| {
+                let id = core_id;
+                (request.level, kind, Input::Read { id, request, deadline })
+            }),
+            Operation::Move(operation) => return self.admit_move(node, now, id, deadline, *operation),
+            Operation::Cut(_) | Operation::Transaction(_) | Operation::Outcome { .. } => Err(self.has_no_log()),
+        };
+        let (level, kind, input) = match admitted {
+            Ok(admitted) => admitted,
+            Err(error) => {
+                node.reply(id, Err(error));
+                return Ok(());
+            }
+        };
+        let arrived = now.mono;
+        self.requests.insert(id, PendingRequest { arrived, level, kind });
+        self.step(node, now, input)?;
+        if self.requests.contains_key(&id) {
+            node.requests.insert(id, self.id, deadline + DEADLINE_MARGIN);
+        }
+        Ok(())
+    }
+
+    fn check_request(&self, node: &NodeContext, request: &GroupRequest) -> Result<(), RequestError> {
+        if self.keyspace.id != request.keyspace || self.has_outdated_map(node) {
+            return Err(wrong_group(node));
+        }
+        self.keyspace.check_operation(self.id, &request.operation)?;
+        match self.is_stopping {
+            true => Err(RequestError::NotReady),
+            false => Ok(()),
+        }
+    }
+
+    fn has_no_log(&self) -> RequestError {
+        let reason = format!(
+            "{} is leaderless and has no log; the request was not applied; use a sync, async, raft or paxos keyspace",
+            self.id
+        );
+        RequestError::Invalid { reason }
+    }
+
+    fn admit_writes(&self, node: &NodeContext, now: Mono, requests: &[WriteRequest]) -> Result<(), RequestError> {
+        let mut ops = requests.iter().flat_map(|request| &request.ops);
+        validate_writes(ops.clone())?;
+        // The write would wait for the disk. The router sends it to another replica instead.
+        if !self.disk_healthy {
+            return Err(RequestError::NotReady);
+        }
+        if node.io.store.pending_bytes() > node.settings.staged_bytes_max {
+            return Err(RequestError::Overloaded);
+        }
+        ops.try_for_each(|op| {
+            let slot = self.keyspace.slot_of(&op.key);
+            self.check_slot(node, slot)?;
+            let bytes = || op.key.len() + op.mutation.value().map_or(0, Bytes::len);
+            self.hot_slots.count(now, || (slot, bytes()));
+            Ok(())
+        })
+    }
+
+    /// Checks a read, and fills in its defaults.
+    fn admit_read(&self, node: &NodeContext, request: &mut ReadRequest) -> Result<RequestKind, RequestError> {
+        let kind = match &mut request.query {
+            Query::Get { keys, .. } => {
+                validate_keys(keys)?;
+                RequestKind::Get(keys.iter().map(|key| (self.keyspace.slot_of(key), key.len())).collect())
+            }
+            Query::Scan { limit, max_bytes, .. } => {
+                (*limit, *max_bytes) = scan_bounds(*limit, *max_bytes);
+                let slots = request.slots.get_or_insert_with(|| Box::new(self.mapped_slots));
+                RequestKind::Scan(slots.clone())
+            }
+            Query::Current { .. } | Query::Changes(_) => return Err(self.has_no_log()),
+        };
+        self.check_read_slots(node, &kind)?;
+        Ok(kind)
+    }
+
+    fn check_slot(&self, node: &NodeContext, slot: Slot) -> Result<(), RequestError> {
+        match self.served_slots.contains(slot) {
+            true => Ok(()),
+            false if self.mapped_slots.contains(slot) => Err(RequestError::SlotMoving),
+            false => Err(wrong_group(node)),
+        }
+    }
+
+    fn check_read_slots(&self, node: &NodeContext, kind: &RequestKind) -> Result<(), RequestError> {
+        match kind {
+            RequestKind::Write => Ok(()),
+            RequestKind::Get(keys) => keys.iter().try_for_each(|(slot, _)| self.check_slot(node, *slot)),
+            RequestKind::Scan(slots) if slots.is_subset(&self.served_slots) => Ok(()),
+            RequestKind::Scan(slots) if slots.is_subset(&self.mapped_slots) => Err(RequestError::SlotMoving),
+            RequestKind::Scan(_) => Err(wrong_group(node)),
+        }
+    }
+
+    /// Sends the core's response, unless the request was cancelled or has expired.
+    pub(super) fn reply(
+        &mut self,
+        node: &mut NodeContext,
+        now: Mono,
+        id: RequestId,
+        result: Result<Reply, RequestError>,
+    ) {
+        let Some(request) = self.requests.remove(&id) else {
+            return;
+        };
+        // The slots of a read can have left the group while the read waited.
+        let result = self.check_read_slots(node, &request.kind).and(result).map(|reply| {
+            self.count(node, now, &request, &reply.answer);
+            self.answered(node, now, &request, reply)
+        });
+        match result {
+            Ok(answered) if answered.receipt.basis == StalenessBasis::Repair => {
+                node.requests.remove(id);
+                self.evaluated_reads.push((id, now, answered));
+            }
+            result => node.reply(id, result),
+        }
+    }
+
+    /// Sends the responses whose staleness bound depends on this node's clock, with a fresh reading of that clock. The
+    /// event loop can stall after it has read the clock, and then handle a request that arrived much later.
+    pub(crate) fn release(&mut self, node: &mut NodeContext, now: Mono) {
+        for (id, evaluated, mut answered) in self.evaluated_reads.drain(..) {
+            let now = if node.io.bugs.has(Bug::SkipLeaseRecheck) {
+                evaluated
+            } else {
+                now
+            };
+            let (elapsed, level) = (now.since(evaluated), answered.receipt.achieved);
+            let added = elapsed + elapsed * self.options.drift_ppm / 1_000_000;
+            let bound = answered.receipt.staleness.map(|bound| bound + added);
+            answered.receipt.staleness = bound;
+            let result = match level {
+                Level::Bounded(asked) if bound > Some(asked) => {
+                    let hint = None;
+                    Err(RequestError::CannotServe { level, bound, hint })
+                }
+                _ => Ok(answered),
+            };
+            node.reply(id, result);
+        }
+    }
+
+    fn count(&self, node: &mut NodeContext, now: Mono, request: &PendingRequest, answer: &Answer) {
+        let bytes = |found: &Siblings| found.values.iter().map(|sibling| sibling.value.len()).sum::<usize>();
+        match (&request.kind, answer) {
+            (RequestKind::Get(keys), Answer::Objects(objects)) => {
+                for ((slot, key_bytes), found) in keys.iter().zip(objects) {
+                    self.hot_slots.count(now, || (*slot, key_bytes + bytes(found)));
+                    if let siblings @ 2.. = found.values.len() {
+                        let group = self.id;
+                        node.observe(Observation::SiblingsRead { group, siblings });
+                    }
+                }
+            }
+            (_, Answer::ObjectRows { rows, .. }) => {
+                for (key, found) in rows {
+                    let describe = || (self.keyspace.slot_of(key), key.len() + bytes(found));
+                    self.hot_slots.count(now, describe);
+                }
+            }
+            _ => node.write_latencies.record(now, now.since(request.arrived)),
+        }
+    }
+
+    /// Adds a receipt to the response to a step of a slot move.
+    pub(super) fn move_answered(&self, node: &NodeContext, now: Mono, answer: MoveAnswer) -> Answered {
+        let request = PendingRequest {
+            arrived: now,
+            level: Level::Eventual,
+            kind: RequestKind::Get(Vec::new()),
+        };
+        let reply = Reply {
+            answer: Answer::Move(Box::new(answer)),
+            achieved: request.level,
+            replicas: vec![node.io.node],
+            quorum: QuorumReceipt::default(),
+            staleness: None,
+            basis: StalenessBasis::None,
+            rounds: 0,
+        };
+        self.answered(node, now, &request, reply)
+    }
+
+    fn answered(&self, node: &NodeContext, now: Mono, request: &PendingRequest, mut reply: Reply) -> Answered {
+        reply.replicas.sort_unstable();
+        let receipt = Receipt {
+            mode: Mode::Leaderless,
+            asked: request.level,
+            achieved: reply.achieved,
+            group: self.id,
+            replica: node.io.node,
+            role: Role::Peer,
+            epoch: Epoch::ZERO,
+            index: Index::ZERO,
+            acknowledged_by: reply.replicas,
+            durable: request.is_write() && self.keyspace.options.fsync == Fsync::Always,
+            staleness: reply.staleness,
+            basis: reply.basis,
+            map_version: node.map_version(),
+            rounds: reply.rounds,
+            elapsed: now.since(request.arrived),
+            quorum: Some(Box::new(reply.quorum)),
+        };
+        let answer = reply.answer;
+        Answered { answer, receipt }
+    }
+}
+
+fn wrong_group(node: &NodeContext) -> RequestError {
+    let map_version = node.map_version();
+    RequestError::WrongGroup { map_version }
+}

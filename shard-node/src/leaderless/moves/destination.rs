@@ -1,0 +1,139 @@
+//! The first replica of a destination. It replaces the object of each imported key by a write of its own.
+//!
+//! The other replicas serve a batch as soon as their maps show the decision. The first replica may learn it later, and
+//! a late copy of a page would then overwrite the writes of clients. The driver therefore closes the round before it
+//! decides. The first replica accepts pages again when its map shows a later round, and thus which slots remain.
+
+use super::super::LeaderlessService;
+use super::page::objects;
+use super::{Attempt, Outcome, Task, done, rejected};
+use crate::kv::state_machine::plain_values;
+use crate::log::ReplicaFault;
+use crate::node::NodeContext;
+use bytes::Bytes;
+use fulcrum_replication::leaderless::Imported;
+use fulcrum_types::{
+    Adoption, Conflicts, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, ReplicatedTime, RequestError,
+};
+
+pub(super) struct Incoming {
+    /// Identifies the source's beginning of the move.
+    begun: LogPosition,
+    /// The key at which the copy continues. `None` if the copy is complete.
+    copy_start: Option<Bytes>,
+    /// The source's index at which the newest imported page was read.
+    imported: Index,
+    /// The replica refuses pages in this round and in earlier ones.
+    closed_round: u64,
+}
+
+impl LeaderlessService {
+    pub(super) fn serve_as_destination(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+    ) -> Result<Outcome, ReplicaFault> {
+        let record = attempt.record;
+        // After round 0, the group may hold imports that this replica has forgotten.
+        if let MoveRequest::Step(MoveStep::Open { begun, .. }) = attempt.request
+            && self.moves.task.is_none()
+            && record.round == 0
+        {
+            let incoming = Incoming {
+                begun: *begun,
+                copy_start: Some(Bytes::new()),
+                imported: Index::ZERO,
+                closed_round: 0,
+            };
+            self.moves.task = Some((record.id, Task::Destination(Box::new(incoming))));
+        }
+        let Some((_, Task::Destination(incoming))) = &mut self.moves.task else {
+            return Ok(done(MoveState::NotBegun));
+        };
+        match attempt.request {
+            _ if attempt.is_confirmed => {}
+            MoveRequest::Step(MoveStep::Seal { round, .. }) => {
+                incoming.closed_round = incoming.closed_round.max(*round);
+                return Ok(Outcome::AwaitsReplicas);
+            }
+            MoveRequest::Step(MoveStep::Import {
+                page,
+                copy_start,
+                after,
+            }) if record.round > incoming.closed_round
+                && !record.cancelled
+                && (*after..=page.read_at.index).contains(&incoming.imported)
+                && incoming.copy_start == *copy_start =>
+            {
+                return self.import(node, attempt, page, copy_start.is_some());
+            }
+            _ => {}
+        }
+        Ok(done(MoveState::Destination {
+            begun: incoming.begun,
+            time: ReplicatedTime(attempt.now.wall_ms),
+            copy_start: incoming.copy_start.clone(),
+            imported: incoming.imported,
+            stored: attempt.is_confirmed,
+            adoption: record.decided.map(|_| Adoption::default()),
+        }))
+    }
+
+    /// Stores a page. The response waits for all replicas, which also limits the rate of the copy.
+    fn import(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+        page: &MovePage,
+        is_copy: bool,
+    ) -> Result<Outcome, ReplicaFault> {
+        if node.io.store.pending_bytes() > node.settings.staged_bytes_max / 2 {
+            return Ok(Outcome::Done(Err(RequestError::Overloaded)));
+        }
+        let objects = match self.objects_in(attempt, page) {
+            Ok(objects) => objects,
+            Err(reason) => return Ok(rejected(reason)),
+        };
+        // A restart with a map of round 0 would otherwise open the move again.
+        self.raise_oldest_map(node, node.map_version());
+        for (key, values) in objects {
+            self.with_core(node, |core, store| {
+                core.replace(attempt.now, &key, values, attempt.record.from, store)
+            })?;
+        }
+        if let Some((_, Task::Destination(incoming))) = &mut self.moves.task {
+            incoming.imported = page.read_at.index;
+            // Copy the key, because it shares the memory of the whole page.
+            incoming.copy_start = page.next.as_deref().filter(|_| is_copy).map(Bytes::copy_from_slice);
+        }
+        Ok(Outcome::AwaitsReplicas)
+    }
+
+    /// Returns the keys of a page that are still moving, with their values. The error explains an unusable page.
+    fn objects_in(&self, attempt: &Attempt, page: &MovePage) -> Result<Vec<(Bytes, Vec<Imported>)>, String> {
+        let as_object = |(key, value): (_, Option<_>)| {
+            let values = value.map(|sibling| Imported { sibling, origin: None });
+            (key, Vec::from_iter(values))
+        };
+        let objects = match attempt.keyspace.is_leaderless(attempt.record.from) {
+            true => objects(page.records.clone()),
+            false => plain_values(page.records.clone()).map(|values| values.into_iter().map(as_object).collect()),
+        };
+        let mut objects = objects.map_err(|error| format!("the page of a slot move is damaged: {error}"))?;
+        objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
+        let is_number =
+            |one: &Imported| str::from_utf8(&one.sibling.value).is_ok_and(|text| text.parse::<i64>().is_ok());
+        let counts = self.keyspace.options.conflicts == Conflicts::Counter;
+        match objects
+            .iter()
+            .find(|(_, values)| counts && !values.iter().all(is_number))
+        {
+            None => Ok(objects),
+            Some((key, _)) => Err(format!(
+                "the value of '{}' is no decimal number, so it cannot become a counter; delete the key, or change back \
+                 to the previous mode",
+                key.escape_ascii()
+            )),
+        }
+    }
+}

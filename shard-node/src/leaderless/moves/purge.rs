@@ -1,0 +1,55 @@
+//! Deletes the keys of other groups after a move. They would otherwise reappear if their slots returned.
+
+use super::super::LeaderlessService;
+use super::{Attempt, Outcome, Task, done, is_over};
+use crate::log::ReplicaFault;
+use crate::node::NodeContext;
+use bytes::Bytes;
+use fulcrum_types::{MoveRequest, MoveState, MoveStep, SlotSet};
+
+impl LeaderlessService {
+    /// Ends the move, or continues its purge. Each step first passes a barrier. The first replica then has every key,
+    /// and all replicas have the deletes of the previous step.
+    pub(super) fn purge(&mut self, node: &mut NodeContext, attempt: &Attempt) -> Result<Outcome, ReplicaFault> {
+        let (id, foreign) = (attempt.record.id, SlotSet::ALL - self.mapped_slots);
+        if !is_over(attempt.record) {
+            return Ok(done(MoveState::NotBegun));
+        }
+        if !self.must_purge(attempt) {
+            self.moves.task = None;
+            return Ok(done(MoveState::Ended));
+        }
+        let cursor = match &self.moves.task {
+            Some((_, Task::Purge(cursor))) => cursor.clone(),
+            _ => Some(Bytes::new()),
+        };
+        self.moves.task = Some((id, Task::Purge(cursor.clone())));
+        let MoveRequest::Step(MoveStep::Purge { budget }) = attempt.request else {
+            return Ok(done(MoveState::Purging));
+        };
+        if !attempt.is_confirmed {
+            return Ok(Outcome::AwaitsReplicas);
+        }
+        let Some(start) = cursor else {
+            return Ok(done(MoveState::Ended));
+        };
+        let (keys, next) = self.select_keys(node, foreign, &start, *budget)?;
+        for key in keys {
+            self.with_core(node, |core, store| {
+                core.replace(attempt.now, &key, Vec::new(), attempt.record.from, store)
+            })?;
+        }
+        self.moves.task = Some((id, Task::Purge(next)));
+        Ok(done(MoveState::Purging))
+    }
+
+    /// Whether the group may hold keys of other groups, and is not about to be retired with all its data.
+    fn must_purge(&self, attempt: &Attempt) -> bool {
+        let (record, has_slots) = (attempt.record, !self.mapped_slots.is_empty());
+        if record.from == self.id {
+            return record.decided.is_some() && has_slots;
+        }
+        let is_repeated = attempt.keyspace.scaling.running().is_some_and(|scale| !scale.cancelled);
+        !record.remaining.is_empty() && (has_slots || is_repeated)
+    }
+}

@@ -1,0 +1,201 @@
+//! The first replica of a source. It reads pages from its own objects.
+
+use super::super::LeaderlessService;
+use super::page::{Budget, put_object};
+use super::{Attempt, Outcome, Task, done, is_over, rejected};
+use crate::kv::state_machine::put_plain_value;
+use crate::log::ReplicaFault;
+use crate::node::NodeContext;
+use bytes::{Bytes, BytesMut};
+use fulcrum_common::keyspace::{Resolution, siblings_remain};
+use fulcrum_replication::leaderless::Table;
+use fulcrum_types::{
+    Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
+};
+
+/// The numbers of changes become versions in an ordered destination. They start at the wall clock in microseconds, so
+/// they exceed the versions that the keys had before they entered a leaderless group.
+const CHANGES_PER_MS: u64 = 1_000;
+
+pub(super) struct Outgoing {
+    /// Identifies this beginning of the move. After a restart it differs, and the driver cancels the move.
+    begun: LogPosition,
+    /// The last seal that all replicas have confirmed.
+    seal: Option<Seal>,
+}
+
+/// The keys of one page with their stored objects, and the start of the next page.
+#[derive(Default)]
+struct Selection {
+    objects: Vec<(Bytes, Option<Bytes>)>,
+    examined: u32,
+    next: Option<Bytes>,
+}
+
+impl LeaderlessService {
+    pub(super) fn serve_as_source(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+    ) -> Result<Outcome, ReplicaFault> {
+        let (record, time) = (attempt.record, ReplicatedTime(attempt.now.wall_ms));
+        if self.moves.task.is_none()
+            && !is_over(record)
+            && matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }))
+        {
+            (self.records.touched).begin(record.remaining, time.0.saturating_mul(CHANGES_PER_MS));
+            let begun = LogPosition::new(Epoch(node.boot.0), Index(node.own_proposal().0));
+            self.moves.task = Some((record.id, Task::Source(Box::new(Outgoing { begun, seal: None }))));
+        }
+        let Some((_, Task::Source(outgoing))) = &mut self.moves.task else {
+            return Ok(done(MoveState::NotBegun));
+        };
+        outgoing.seal.take_if(|seal| seal.round != record.round);
+        match attempt.request {
+            // The barrier before the seal shows that all replicas run. A seal would otherwise pause the slots in vain.
+            MoveRequest::Pull {
+                pull: Pull::Changes { .. },
+                ..
+            } if outgoing.seal.is_none() && !attempt.is_confirmed => return Ok(Outcome::AwaitsReplicas),
+            MoveRequest::Pull { pull, budget } => return self.pull(node, attempt, pull, Budget::new(*budget)),
+            &MoveRequest::Step(MoveStep::Seal { round, slots }) if (round, slots) == (record.round, record.sealed) => {
+                if !attempt.is_confirmed {
+                    return Ok(Outcome::AwaitsReplicas);
+                }
+                let changes = self.records.touched.changes;
+                outgoing.seal = Some(Seal {
+                    round,
+                    slots,
+                    position: LogPosition::new(Epoch::ZERO, Index(changes)),
+                    time,
+                    version: Version(changes),
+                });
+            }
+            MoveRequest::Step(_) => {}
+        }
+        Ok(done(MoveState::Source {
+            begun: outgoing.begun,
+            time,
+            owned: self.mapped_slots,
+            seal: outgoing.seal,
+        }))
+    }
+
+    /// Reads a page in the format of the destination.
+    fn pull(
+        &mut self,
+        node: &mut NodeContext,
+        attempt: &Attempt,
+        pull: &Pull,
+        mut budget: Budget,
+    ) -> Result<Outcome, ReplicaFault> {
+        let (keyspace, moving) = (attempt.keyspace, attempt.record.remaining);
+        let selection = match pull {
+            Pull::Copy { start } => self.select_objects(node, moving, start, &mut budget)?,
+            Pull::Changes {
+                slots,
+                keys_after,
+                resume,
+                ..
+            } => self.select_changes(node, *slots & moving, *keys_after, resume, &mut budget)?,
+        };
+        let (mut records, mut conflicts, changes) = (BytesMut::new(), Vec::new(), self.records.touched.changes);
+        let keys = selection.objects.len() as u32;
+        for (key, stored) in selection.objects {
+            let export = |stored| self.with_core(node, |core, _| core.export(attempt.now, stored));
+            let values = stored.map(export).transpose()?.unwrap_or_default();
+            if keyspace.is_leaderless(attempt.record.to) {
+                put_object(&mut records, &key, &values);
+            } else if values.len() > 1 && keyspace.alteration.conversion != Some(Resolution::LastWriterWins) {
+                conflicts.push(key);
+            } else {
+                let latest = values
+                    .into_iter()
+                    .max_by_key(|one| (one.sibling.written_at_ms, one.origin));
+                put_plain_value(&mut records, key, latest.map(|one| one.sibling), Version(changes));
+            }
+        }
+        if matches!(pull, Pull::Changes { .. }) && !conflicts.is_empty() {
+            return Ok(rejected(siblings_remain(&conflicts)));
+        }
+        // The copy continues without these keys. Their batches read them again.
+        for key in conflicts {
+            self.records.touched.touch(&mut node.io.store, keyspace, &key);
+        }
+        Ok(done(MoveState::Page(MovePage {
+            read_at: LogPosition::new(Epoch::ZERO, Index(changes)),
+            settled: Version(changes),
+            records: records.freeze(),
+            keys,
+            examined: selection.examined,
+            cost: u32::try_from(budget.spent).unwrap_or(u32::MAX),
+            next: selection.next,
+        })))
+    }
+
+    /// Selects the objects of `slots` in key order. Returns the keys of one step, and the key at which the next starts.
+    pub(super) fn select_keys(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        start: &[u8],
+        budget: u32,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), ReplicaFault> {
+        let Selection { objects, next, .. } = self.select_objects(node, slots, start, &mut Budget::new(budget))?;
+        Ok((objects.into_iter().map(|(key, _)| key).collect(), next))
+    }
+
+    fn select_objects(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        start: &[u8],
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        let mut selection = Selection::default();
+        for record in self.records.range(&node.io.store, Table::Objects, start, &[]) {
+            let (key, object) = record?;
+            if budget.is_used_up() {
+                selection.next = Some(key);
+                break;
+            }
+            selection.examined += 1;
+            if slots.contains(self.keyspace.slot_of(&key)) {
+                budget.take(key.len() + object.len());
+                selection.objects.push((key, Some(object)));
+            } else {
+                budget.skip(key.len() + object.len());
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Selects the keys of `slots` whose last change is later than `after`.
+    fn select_changes(
+        &mut self,
+        node: &NodeContext,
+        slots: SlotSet,
+        after: Version,
+        start: &[u8],
+        budget: &mut Budget,
+    ) -> Result<Selection, ReplicaFault> {
+        let (store, mut selection) = (&node.io.store, Selection::default());
+        for slot in slots.iter() {
+            for touched in self.records.touched.of_slot(store, slot, start) {
+                let touched = touched?;
+                if budget.is_used_up() {
+                    selection.next = Some(touched.cursor);
+                    return Ok(selection);
+                }
+                if touched.change <= after.0 {
+                    budget.skip(touched.key.len());
+                    continue;
+                }
+                let object = self.records.get(store, Table::Objects, &touched.key)?;
+                budget.take(touched.key.len() + object.as_ref().map_or(0, Bytes::len));
+                selection.objects.push((touched.key, object));
+            }
+        }
+        Ok(selection)
+    }
+}

@@ -1,0 +1,151 @@
+//! The tables of a leaderless core, as records in the node's store.
+//!
+//! Each table is one kind of state record. The store writes all state of a group in one batch, so objects, clock and
+//! dot index always match after a crash.
+
+use super::moves::TouchedKeys;
+use crate::kv::state_machine::Cache;
+use crate::log::ReplicaFault;
+use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use bytes::Bytes;
+use fulcrum_common::keyspace::Keyspace;
+use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
+use fulcrum_types::{GroupId, Slot};
+
+/// The records of one replica.
+pub(super) struct Records {
+    group: GroupId,
+    generation: Generation,
+    /// Recently read objects.
+    cache: Cache,
+    pub(super) touched: TouchedKeys,
+}
+
+impl Records {
+    pub(super) fn new(group: GroupId, generation: Generation, cache_bytes: usize) -> Self {
+        Self {
+            group,
+            generation,
+            cache: Cache::new(cache_bytes),
+            touched: TouchedKeys::new(group, generation),
+        }
+    }
+
+    pub(super) fn resize_cache(&mut self, bytes: usize) {
+        self.cache.resize(bytes);
+    }
+
+    /// Calls `work` with the core's view of the records.
+    pub(super) fn with<T>(
+        &mut self,
+        store: &mut Store,
+        keyspace: &Keyspace,
+        work: impl FnOnce(&mut dyn leaderless::Store) -> Result<T, Fault>,
+    ) -> Result<T, ReplicaFault> {
+        let mut tables = Tables {
+            records: self,
+            store,
+            keyspace,
+            error: None,
+        };
+        let result = work(&mut tables);
+        result.map_err(|fault| match tables.error {
+            Some(error) => error.into(),
+            None => ReplicaFault::Damaged(format!("{}: {fault}", tables.records.group)),
+        })
+    }
+
+    /// Returns the records of a table from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
+    pub(super) fn range<'a>(
+        &self,
+        store: &'a Store,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> + use<'a> {
+        let end = match end {
+            [] => state_range(self.group, self.generation, kind_of(table)).1,
+            end => self.key(table, end.max(start)),
+        };
+        let records = store.range(Space::State, &self.key(table, start), &end);
+        records.map(|record| record.map(|(key, value)| (key.slice(STATE_PREFIX..), value)))
+    }
+
+    pub(super) fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if table != Table::Objects {
+            return store.get(Space::State, &self.key(table, key));
+        }
+        if let Some(cached) = self.cache.get(key, Bytes::copy_from_slice) {
+            return Ok(Some(cached).filter(|record| !record.is_empty()));
+        }
+        let found = store.get(Space::State, &self.key(table, key))?;
+        self.cache.insert(key, found.as_deref().unwrap_or_default());
+        Ok(found)
+    }
+
+    fn set(&mut self, store: &mut Store, table: Table, key: &[u8], value: Option<Bytes>) {
+        if table == Table::Objects {
+            self.cache.update(key, value.as_deref().unwrap_or_default());
+        }
+        match value {
+            Some(value) => store.put(Space::State, self.key(table, key), value),
+            None => store.delete(Space::State, self.key(table, key)),
+        }
+    }
+
+    fn key(&self, table: Table, key: &[u8]) -> Bytes {
+        state_key(self.group, self.generation, kind_of(table), key)
+    }
+}
+
+const fn kind_of(table: Table) -> StateKind {
+    match table {
+        Table::Objects => StateKind::Object,
+        Table::Clock => StateKind::Clock,
+        Table::Dots => StateKind::Dot,
+        Table::Tasks => StateKind::Task,
+    }
+}
+
+/// The core's view of its records during one step.
+struct Tables<'a> {
+    records: &'a mut Records,
+    store: &'a mut Store,
+    keyspace: &'a Keyspace,
+    /// The cause of a [`Fault::Unreadable`].
+    error: Option<StorageError>,
+}
+
+/// Keeps the cause of a failed read.
+fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
+    *cause = Some(error);
+    Fault::Unreadable
+}
+
+impl leaderless::Store for Tables<'_> {
+    fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        let found = self.records.get(self.store, table, key);
+        found.map_err(|error| unreadable(&mut self.error, error))
+    }
+
+    fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
+        for record in self.records.range(self.store, table, start, end) {
+            let (key, value) = record.map_err(|error| unreadable(&mut self.error, error))?;
+            if !visit(&key, value) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+        if table == Table::Objects {
+            self.records.touched.touch(self.store, self.keyspace, key);
+        }
+        self.records.set(self.store, table, key, value);
+    }
+
+    fn slot_of(&self, key: &[u8]) -> Slot {
+        self.keyspace.slot_of(key)
+    }
+}

@@ -1,0 +1,174 @@
+//! Clients that check every response. Each one reads its own key, and then changes it with the context of that read.
+
+use super::super::fake::KEYSPACE;
+use super::world::World;
+use bytes::Bytes;
+use fulcrum_types::*;
+use std::collections::BTreeSet;
+
+/// A request without a response after this time has an unknown outcome.
+const GIVE_UP_MS: u64 = 400;
+
+/// The values of a key, their expiry times, and the context of the read.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Found {
+    pub(super) values: Vec<(String, u64)>,
+    pub(super) context: Bytes,
+}
+
+impl Found {
+    pub(super) fn of(answer: Answer) -> Self {
+        let text = |value: &Bytes| String::from_utf8(value.to_vec()).unwrap();
+        match answer {
+            Answer::Values(values) => Self {
+                values: (values[0].iter())
+                    .map(|one| (text(&one.value), one.expires_at_ms))
+                    .collect(),
+                context: Bytes::new(),
+            },
+            Answer::Objects(objects) => Self {
+                values: (objects[0].values.iter())
+                    .map(|one| (text(&one.value), one.expires_at_ms))
+                    .collect(),
+                context: objects[0].context.clone(),
+            },
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// A read that sees every acknowledged write.
+pub(super) fn get(key: &str, is_leaderless: bool) -> Operation {
+    let level = if is_leaderless {
+        Level::Session
+    } else {
+        Level::Linearizable
+    };
+    Operation::Read(ReadRequest::new(level, Query::get(vec![key.to_owned().into()])))
+}
+
+enum Stage {
+    Idle,
+    Reading,
+    /// The client has read this context, and writes at a later time.
+    Holding(Bytes),
+    /// The client writes this value. `None` is a delete.
+    Writing(Option<u64>),
+}
+
+pub(super) struct Client {
+    key: String,
+    is_counter: bool,
+    stage: Stage,
+    /// The pending request, and when it was sent.
+    pending: Option<(u64, u64)>,
+    /// The last acknowledged value.
+    acknowledged: Option<u64>,
+    /// The values of all writes with an unknown outcome. They may appear at any later time.
+    unknown: BTreeSet<u64>,
+    /// Whether a write with an unknown outcome may have replaced the acknowledged value.
+    is_in_doubt: bool,
+    /// Time of the last checked read.
+    pub(super) checked_ms: u64,
+    pub(super) writes: u64,
+}
+
+impl Client {
+    pub(super) fn new(number: usize, is_counter: bool) -> Self {
+        Self {
+            key: format!("key/{number}"),
+            is_counter,
+            stage: Stage::Idle,
+            pending: None,
+            acknowledged: None,
+            unknown: BTreeSet::new(),
+            is_in_doubt: false,
+            checked_ms: 0,
+            writes: 0,
+        }
+    }
+
+    pub(super) fn step(&mut self, world: &mut World) {
+        let Some((id, sent_ms)) = self.pending else {
+            if world.below(12) == 0 {
+                self.send(world);
+            }
+            return;
+        };
+        let result = world.replies.remove(&id);
+        if result.is_none() && world.ms < sent_ms + GIVE_UP_MS {
+            return;
+        }
+        self.pending = None;
+        match (std::mem::replace(&mut self.stage, Stage::Idle), result) {
+            (Stage::Reading, Some(Ok(answered))) => {
+                let found = Found::of(answered.answer);
+                self.check(&found);
+                (self.stage, self.checked_ms) = (Stage::Holding(found.context), world.ms);
+            }
+            (Stage::Writing(value), Some(Ok(_))) => {
+                let counted = self.acknowledged.unwrap_or(0) + 1;
+                self.acknowledged = if self.is_counter { Some(counted) } else { value };
+                (self.is_in_doubt, self.writes) = (false, self.writes + 1);
+            }
+            (Stage::Writing(value), None | Some(Err(RequestError::Unknown { .. }))) => {
+                self.unknown.extend(value);
+                self.is_in_doubt = true;
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends the next request to any replica. The client's router may have an outdated map.
+    fn send(&mut self, world: &mut World) {
+        let behind = if world.below(3) == 0 { world.below(6) } else { 0 };
+        let map = world.old_map(behind);
+        let group = map.group_of(KEYSPACE, self.key.as_bytes()).unwrap();
+        let (replicas, is_leaderless) = (map.replicas(group), map.is_leaderless(group));
+        let any = replicas[world.below(replicas.len() as u64) as usize];
+        let node = world.configurations[&group].primary.unwrap_or(any);
+        let operation = match std::mem::replace(&mut self.stage, Stage::Reading) {
+            // A read from an ordered group has no context, so it is repeated if the key is now in a leaderless group.
+            Stage::Holding(context) if self.is_counter || !(is_leaderless && context.is_empty() && self.exists()) => {
+                let value = (self.is_counter || world.below(4) > 0).then_some(world.ms);
+                self.stage = Stage::Writing(value);
+                let op = match value {
+                    _ if self.is_counter => WriteOp::new(self.key.clone(), Mutation::Increment { by: 1 }),
+                    Some(value) => {
+                        WriteOp::new(self.key.clone(), Mutation::put(value.to_string())).with_context(context)
+                    }
+                    None => WriteOp::new(self.key.clone(), Mutation::Delete).with_context(context),
+                };
+                Operation::Write(vec![WriteRequest::new(None, vec![op])])
+            }
+            _ => get(&self.key, is_leaderless),
+        };
+        self.pending = Some((world.request(&map, group, node, operation), world.ms));
+    }
+
+    fn exists(&self) -> bool {
+        self.acknowledged.is_some() || !self.unknown.is_empty()
+    }
+
+    /// Checks that the acknowledged write is present, and that no replaced value has returned.
+    fn check(&self, found: &Found) {
+        let values: BTreeSet<u64> = found.values.iter().map(|(value, _)| value.parse().unwrap()).collect();
+        let Self {
+            key,
+            acknowledged,
+            unknown,
+            ..
+        } = self;
+        let is_right = if self.is_counter {
+            let least = acknowledged.unwrap_or(0);
+            (least..=least + unknown.len() as u64).contains(&values.first().copied().unwrap_or(0))
+        } else {
+            let is_known = |value: &u64| Some(*value) == *acknowledged || unknown.contains(value);
+            values.iter().all(is_known) && (self.is_in_doubt || acknowledged.is_none_or(|last| values.contains(&last)))
+        };
+        assert!(
+            is_right,
+            "{key} has {values:?}; acknowledged {acknowledged:?}, unknown {unknown:?}"
+        );
+    }
+}

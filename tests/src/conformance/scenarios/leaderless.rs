@@ -1,0 +1,337 @@
+//! Scenarios of the mode `leaderless`. Each has its own conflict option and quorums.
+
+use super::stage::{RECOVERED_WITHIN, Stage};
+use super::timing::{DELAYED_ABOVE, SLOW_PPM};
+use super::words::{in_words, value_in_words, write_in_words};
+use super::{Anomaly, Outcome, Scenario, THREE, transactions};
+use crate::sim::time::{MS, SEC};
+use crate::sim::world::World;
+use bytes::Bytes;
+use fulcrum_types::Conflicts::{LastWriterWins, Siblings};
+use fulcrum_types::{Answer, Level, Mutation, NodeId, Operation, Receipt, RequestError, WriteOp, WriteRequest};
+use std::time::Duration;
+
+const N1: NodeId = NodeId(1);
+const N2: NodeId = NodeId(2);
+const N3: NodeId = NodeId(3);
+const FOUR: &[&[u64]] = &[&[1, 2, 3, 4]];
+const HOUR_MS: i64 = 3_600_000;
+
+/// All scenarios of the mode.
+pub(super) static ALL: [Scenario; 14] = [
+    Scenario {
+        id: "lost-disk",
+        title: "the only replica that has a write loses its disk",
+        groups: THREE,
+        leaderless: Some((Siblings, 1, 3)),
+        script: lost_disk,
+    },
+    Scenario {
+        id: "missed-write",
+        title: "a read misses an acknowledged write, because R + W <= N",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 1)),
+        script: missed_write,
+    },
+    Scenario {
+        id: "siblings",
+        title: "clients write one key on both sides of a partition",
+        groups: THREE,
+        leaderless: Some((Siblings, 1, 1)),
+        script: siblings,
+    },
+    Scenario {
+        id: "fast-clock",
+        title: "the wall clock of one replica is an hour ahead",
+        groups: THREE,
+        leaderless: Some((LastWriterWins, 1, 1)),
+        script: fast_clock,
+    },
+    Scenario {
+        id: "stale-read",
+        title: "an eventual read returns an old value",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 2)),
+        script: stale_read,
+    },
+    Scenario {
+        id: "both-sides",
+        title: "clients write on both sides of a partition, with W = 1",
+        groups: THREE,
+        leaderless: Some((Siblings, 1, 1)),
+        script: both_sides,
+    },
+    Scenario {
+        id: "minority-side",
+        title: "clients write on both sides of a partition, with W = 2",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 2)),
+        script: both_sides,
+    },
+    Scenario {
+        id: "store-outage",
+        title: "a replica crashes while the metadata store is down",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 2)),
+        script: store_outage,
+    },
+    Scenario {
+        id: "partial-links",
+        title: "only one replica reaches the others",
+        groups: &[&[1, 2, 3, 4, 5]],
+        leaderless: Some((Siblings, 3, 3)),
+        script: partial_links,
+    },
+    Scenario {
+        id: "slow-replica",
+        title: "a replica stops responding",
+        groups: THREE,
+        leaderless: Some((LastWriterWins, 2, 2)),
+        script: slow_replica,
+    },
+    Scenario {
+        id: "two-of-four",
+        title: "two of four replicas crash, with W = 2",
+        groups: FOUR,
+        leaderless: Some((Siblings, 2, 2)),
+        script: two_of_four,
+    },
+    Scenario {
+        id: "no-quorum",
+        title: "two of four replicas crash, with W = 3",
+        groups: FOUR,
+        leaderless: Some((Siblings, 3, 2)),
+        script: two_of_four,
+    },
+    Scenario {
+        id: "slow-clock",
+        title: "the clock of a partitioned replica is slower than the drift bound allows",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 2)),
+        script: slow_clock,
+    },
+    Scenario {
+        id: "txn-rejected",
+        title: "a client commits a transaction",
+        groups: THREE,
+        leaderless: Some((Siblings, 2, 2)),
+        script: transactions::txn_rejected,
+    },
+];
+
+impl Stage {
+    /// Prints the group, and writes the first value.
+    pub(super) fn start_leaderless(&mut self) -> Result<(), String> {
+        let (plan, group) = (&self.world.plan, &self.world.plan.groups[0]);
+        let options = &plan.map.keyspaces()[&group.keyspace].options;
+        let nodes: Vec<String> = group.replicas.iter().map(ToString::to_string).collect();
+        let (conflicts, w, r) = (options.conflicts, options.write_quorum, options.read_quorum);
+        let line = format!(
+            "g1: leaderless, replicas {}, {conflicts}, W {w}, R {r}",
+            nodes.join(" ")
+        );
+        self.lines.push(line);
+        self.write(N1, "1")?;
+        self.await_repair();
+        Ok(())
+    }
+
+    fn await_repair(&mut self) {
+        let due = self.world.now + RECOVERED_WITHIN;
+        self.world.wait("repair", due, World::is_settled);
+        self.world.wait("repair", due, World::is_quiet);
+        self.say("all replicas are equal");
+    }
+
+    /// Reads the key at one replica, and writes it there with the context of the read.
+    fn overwrite(&mut self, node: NodeId, value: &str) -> Result<Receipt, String> {
+        let context = match self
+            .try_read(node, Level::Eventual, None)
+            .map(|answered| answered.answer)
+        {
+            Ok(Answer::Objects(objects)) if objects.len() == 1 => objects[0].context.clone(),
+            other => return Err(format!("a read at {node} failed: {other:?}")),
+        };
+        let (since, key) = (self.world.now, self.key(0));
+        let request = format!("{}, with that context", write_in_words(&key, value, node));
+        let op = WriteOp::new(key, Mutation::put(Bytes::from(value.to_owned()))).with_context(context);
+        let response = self.insist(0, node, &Operation::Write(vec![WriteRequest::new(None, vec![op])]));
+        self.report(since, &request, &in_words(&response));
+        let answered = response.map_err(|error| format!("a write at {node} failed: {error}"))?;
+        Ok(answered.receipt)
+    }
+
+    /// Sends one write. Returns its failure as the anomaly `what`.
+    fn fails_to_write(&mut self, node: NodeId, what: &str) -> Option<Anomaly> {
+        let error = self.try_write_to(0, node, "3", 2 * SEC).err()?;
+        Some(Anomaly {
+            what: what.into(),
+            reported_by: format!("the error {} to the client", error.code()),
+        })
+    }
+}
+
+fn lost_disk(stage: &mut Stage) -> Outcome {
+    stage.isolate(N1);
+    let receipt = stage.overwrite(N1, "2")?;
+    stage.world.wipe_now(N1, 100 * MS);
+    stage.say("n1 loses its disk");
+    stage.mend();
+    stage.await_repair();
+    let (value, _) = stage.read(N2, Level::Session)?;
+    let copies = receipt.acknowledged_by.len();
+    Ok((value != "2").then(|| Anomaly {
+        what: format!("the value is {value}, although a client was told that 2 is written"),
+        reported_by: format!("only the receipt of the write, which names {copies} replica; no certificate lists it"),
+    }))
+}
+
+fn missed_write(stage: &mut Stage) -> Outcome {
+    stage.isolate(N3);
+    stage.overwrite(N1, "2")?;
+    let (value, receipt) = stage.read(N3, Level::Session)?;
+    let Err(illegal @ RequestError::IllegalLevel { .. }) = stage.try_read(N1, Level::Linearizable, None) else {
+        return Err("a linearizable read was not rejected, although the mode cannot promise it".into());
+    };
+    let (answered, code) = (receipt.acknowledged_by.len(), illegal.code());
+    Ok((value != "2").then(|| Anomaly {
+        what: format!("another client reads {value} after the write of 2 was acknowledged"),
+        reported_by: format!("receipt: {answered} replica has answered; {code} for linearizable reads"),
+    }))
+}
+
+fn siblings(stage: &mut Stage) -> Outcome {
+    stage.isolate(N3);
+    stage.overwrite(N1, "2")?;
+    stage.overwrite(N3, "3")?;
+    stage.mend();
+    stage.await_repair();
+    let (values, receipt) = stage.read(N2, Level::Session)?;
+    stage.overwrite(N2, "5")?;
+    let (merged, _) = stage.read(N2, Level::Session)?;
+    if merged != "5" {
+        return Err(format!("a write with the context of both siblings has left {merged}"));
+    }
+    let siblings = receipt.quorum.map_or(0, |quorum| quorum.siblings);
+    Ok((siblings > 1).then(|| Anomaly {
+        what: format!("the key has the values {values}, until a client merges them"),
+        reported_by: format!("the response, which has both values, and its receipt: {siblings} siblings"),
+    }))
+}
+
+fn fast_clock(stage: &mut Stage) -> Outcome {
+    if let Some(host) = stage.world.hosts.get_mut(&N3) {
+        host.clock.set_wall_offset(HOUR_MS);
+    }
+    stage.say("the wall clock of n3 is an hour ahead");
+    stage.isolate(N3);
+    stage.write(N3, "2")?;
+    stage.pass(5 * SEC);
+    stage.write(N1, "3")?;
+    stage.mend();
+    stage.await_repair();
+    let (value, _) = stage.read(N1, Level::Session)?;
+    if value == "3" {
+        return Ok(None);
+    }
+    let group = stage.world.plan.groups[0].group;
+    let statuses = [N1, N2, N3].map(|node| stage.world.leaderless_status(group, node));
+    if statuses
+        .iter()
+        .flatten()
+        .all(|status| status.counts.dropped_writes == 0)
+    {
+        return Err("no replica has counted the dropped write".into());
+    }
+    Ok(Some(Anomaly {
+        what: format!("the value is {value}, although 3 was written 5 s later"),
+        reported_by: "the metric fulcrum_concurrent_writes_dropped_total".into(),
+    }))
+}
+
+fn stale_read(stage: &mut Stage) -> Outcome {
+    stage.isolate(N3);
+    stage.overwrite(N1, "2")?;
+    stage.pass(200 * MS);
+    let (value, receipt) = stage.read(N3, Level::Eventual)?;
+    let reported_by = match receipt.staleness.map(|bound| bound.as_millis()) {
+        Some(bound @ ..200) => return Err(format!("the receipt says {bound} ms, but 200 ms have passed")),
+        Some(bound) => format!("receipt: the value may be {bound} ms old"),
+        None => "receipt: the age of the value is unknown".to_owned(),
+    };
+    let what = format!("the value is {value}, 200 ms after 2 was written");
+    Ok((value != "2").then_some(Anomaly { what, reported_by }))
+}
+
+fn both_sides(stage: &mut Stage) -> Outcome {
+    stage.isolate(N3);
+    stage.pass(5 * SEC);
+    let majority = stage.fails_to_write(N1, "the majority accepts no writes");
+    if let Some(anomaly) = majority {
+        return Err(anomaly.what);
+    }
+    Ok(stage.fails_to_write(N3, "only the side with W replicas accepts writes"))
+}
+
+fn store_outage(stage: &mut Stage) -> Outcome {
+    stage.say("the metadata store fails");
+    stage.world.metadata.is_away = true;
+    stage.crash(N1);
+    let at_once = stage.fails_to_write(N2, "a write fails right after the crash");
+    stage.pass(10 * SEC);
+    Ok(at_once.or(stage.fails_to_write(N3, "a write fails without the metadata store")))
+}
+
+fn partial_links(stage: &mut Stage) -> Outcome {
+    for (a, b) in [(2, 3), (2, 4), (3, 4)] {
+        stage.cut(NodeId(a), NodeId(b));
+    }
+    stage.say("of n2 to n5, only n5 reaches all others");
+    stage.crash(N1);
+    stage.pass(5 * SEC);
+    Ok(stage.fails_to_write(NodeId(5), "the replica that reaches the others accepts no writes"))
+}
+
+fn slow_replica(stage: &mut Stage) -> Outcome {
+    stage.world.pause(N3, 3_600 * SEC);
+    stage.say("n3 is paused; a client writes for 3 s");
+    let mut longest = 0;
+    for _ in 0..60 {
+        longest = longest.max(stage.time_write(N1, "2")?);
+        stage.pass(50 * MS);
+    }
+    stage.say(format!("the slowest write took {} ms", longest / MS));
+    // A write must not even wait for one retransmission, which is much stricter than in the ordered modes.
+    Ok((longest > DELAYED_ABOVE / 5).then(|| Anomaly {
+        what: format!("a write waited {} ms for n3", longest / MS),
+        reported_by: "nothing".into(),
+    }))
+}
+
+fn two_of_four(stage: &mut Stage) -> Outcome {
+    stage.crash(N1);
+    stage.crash(N2);
+    stage.pass(5 * SEC);
+    Ok(stage.fails_to_write(N3, "two replicas are fewer than W"))
+}
+
+/// A replica measures the age of its last repair on its own monotonic clock.
+fn slow_clock(stage: &mut Stage) -> Outcome {
+    let bounded = Level::Bounded(Duration::from_secs(1));
+    stage.read(N3, Level::Bounded(Duration::from_millis(100)))?;
+    stage.isolate(N3);
+    if let Some(host) = stage.world.hosts.get_mut(&N3) {
+        host.clock.set_rate(stage.world.now, SLOW_PPM);
+    }
+    stage.say("the clock of n3 runs at a tenth of its speed");
+    stage.overwrite(N1, "2")?;
+    stage.pass(2 * SEC);
+    let Ok(answered) = stage.try_read(N3, bounded, None) else {
+        return Ok(None);
+    };
+    let value = value_in_words(&answered.answer);
+    Ok((value != "2").then(|| Anomaly {
+        what: format!("a read with a bound of 1 s returns {value}, 2 s after 2 was written"),
+        reported_by: "nothing: the bound assumes that clock rates differ by at most 1 %".into(),
+    }))
+}

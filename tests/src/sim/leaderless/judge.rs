@@ -1,0 +1,190 @@
+//! The end of a run with a leaderless keyspace. All faults end, and then these properties must hold in this order:
+//!
+//! 1. Every replica is in sync, and every request has its response.
+//! 2. Background repair alone makes all replicas equal. Each of them then reflects every acknowledged write.
+//! 3. Every session can read, and every replica can prove a staleness bound.
+//! 4. Overwrites with a context leave one value, and a context of at most N actors.
+//! 5. After all keys are deleted or expired, no disk contains any of them.
+
+use super::clients::{Call, Client, KeyWrite, Wish};
+use super::ledger::Kind;
+use crate::sim::time::{MS, SEC, Time};
+use crate::sim::world::World;
+use bytes::Bytes;
+use fulcrum_replication::leaderless::context_entries;
+use fulcrum_shard_node::storage::Space;
+use fulcrum_types::{Answer, Conflicts, GroupId, Level, NodeId, RequestError};
+use std::time::Duration;
+
+/// The common prefix of all keys of a run.
+const KEY_PREFIX: &[u8] = b"key ";
+
+/// Ends all faults and runs the final checks.
+pub(in crate::sim) fn finish(world: &mut World) {
+    world.heal();
+    world.run_until(world.now + 300 * MS);
+    world.load = false;
+    world.leaderless.drops_requests = true;
+    // Writes wait up to 20 ms to be coalesced.
+    world.run_until(world.now + 25 * MS);
+    let steps = [
+        World::converge,
+        World::continue_sessions,
+        World::overwrite_all,
+        World::delete_all,
+    ];
+    for step in steps {
+        step(world, world.now + world.plan.healing);
+    }
+    world.check_leaderless_replicas();
+}
+
+impl World {
+    fn converge(&mut self, due: Time) {
+        self.wait("progress (replicas in sync)", due, World::is_settled);
+        self.wait("progress (every request answered)", due, |world| {
+            world.hosts.values().all(|host| host.callers.is_empty())
+        });
+        self.wait("convergence", due, World::is_quiet);
+        for (group, node) in self.all_replicas() {
+            let mut call = Call::new(0, group, Wish::Scan(100, Level::Eventual), 0);
+            call.is_final = true;
+            self.call_until_answered("progress (a scan at each replica)", &call, (group, node), due);
+        }
+    }
+
+    fn continue_sessions(&mut self, due: Time) {
+        // A group that has lost all data cannot tell that the writes in a session token are gone for good.
+        if self.leaderless.has_lost_everything {
+            let keys = self.leaderless.ledger.keys.len();
+            self.leaderless.clients.fill_with(|| Client::new(keys));
+        }
+        let bounded = Level::Bounded(Duration::from_secs(5));
+        for (number, (group, node)) in self.all_replicas().into_iter().enumerate() {
+            let call = Call::new(0, group, Wish::Scan(100, bounded), 0);
+            self.call_until_answered("progress (a bounded read)", &call, (group, node), due);
+            let client = number % self.leaderless.clients();
+            let call = Call::new(client, group, Wish::Scan(100, Level::Session), 0);
+            self.call_until_answered("progress (a session read)", &call, (group, node), due);
+        }
+    }
+
+    fn overwrite_all(&mut self, due: Time) {
+        let (conflicts, factor) = (self.keyspace().conflicts, self.keyspace().replication_factor);
+        let kind = match conflicts {
+            Conflicts::Counter => Kind::Increment,
+            Conflicts::Siblings | Conflicts::LastWriterWins => Kind::Put(None),
+        };
+        for key in 0..self.leaderless.ledger.keys.len() {
+            self.read_and_write(key, kind, due);
+            self.read_and_write(key, kind, due);
+            // The actors of earlier incarnations leave the context after some rounds of repair.
+            while let Some((siblings, context)) = self.read_from_all(key, due) {
+                let actors = context_entries(&context).unwrap_or(usize::MAX);
+                // A group that has lost all data can learn of its earlier actors from the contexts of clients.
+                if siblings == 1 && (actors <= factor as usize || self.leaderless.has_lost_everything) {
+                    break;
+                }
+                if siblings != 1 || self.now > due {
+                    let reason = format!("key {key} has {siblings} values and a context of {actors} actors");
+                    return self.fail("convergence (overwrites)", format!("{reason}:\n{}", self.describe()));
+                }
+                self.run_until(self.now + 200 * MS);
+            }
+        }
+    }
+
+    fn delete_all(&mut self, due: Time) {
+        let may_expire = self.keyspace().conflicts != Conflicts::Counter;
+        for key in 0..self.leaderless.ledger.keys.len() {
+            let expires = may_expire && key % 3 == 2;
+            self.read_and_write(
+                key,
+                if expires {
+                    Kind::Put(Some(100 * MS))
+                } else {
+                    Kind::Delete
+                },
+                due,
+            );
+        }
+        while let Some(left) = self.record_with_a_key().filter(|_| self.failure.is_none()) {
+            if self.now > due {
+                return self.fail("garbage collection", format!("{left}:\n{}", self.describe()));
+            }
+            self.run_until(self.now + 200 * MS);
+        }
+    }
+
+    /// Describes a record on any disk that contains a key of the run.
+    fn record_with_a_key(&self) -> Option<String> {
+        let has_key = |bytes: &Bytes| bytes.windows(KEY_PREFIX.len()).any(|part| part == KEY_PREFIX);
+        self.hosts.values().find_map(|host| {
+            let mut records = Space::ALL.into_iter().flat_map(|space| host.disk.dump(space));
+            let record = records.find(|(key, value)| has_key(key) || has_key(value))?;
+            Some(format!("the disk of {} still has {record:?}", host.id))
+        })
+    }
+
+    pub(super) fn all_replicas(&self) -> Vec<(GroupId, NodeId)> {
+        let groups = self.plan.groups.iter();
+        groups
+            .flat_map(|plan| plan.replicas.iter().map(|node| (plan.group, *node)))
+            .collect()
+    }
+
+    /// Sends a call for one key with the quorum N. Successive writes of the key go to different replicas, and each
+    /// follows a read at the same replica.
+    fn call_all_replicas(&mut self, key: usize, wish: Wish, due: Time) -> Option<Answer> {
+        let group = self.leaderless.ledger.keys[key].group;
+        let replicas = self.plan.map.replicas(group);
+        let node = replicas[self.leaderless.ledger.writes_of(key) % replicas.len()];
+        let call = Call::new(0, group, wish, self.keyspace().replication_factor);
+        self.call_until_answered("progress (a request to all replicas)", &call, (group, node), due)
+    }
+
+    /// Returns the number of values of a key, and its context.
+    fn read_from_all(&mut self, key: usize, due: Time) -> Option<(usize, Bytes)> {
+        match self.call_all_replicas(key, Wish::Get(vec![key], Level::Eventual), due)? {
+            Answer::Objects(objects) => objects.first().map(|one| (one.values.len(), one.context.clone())),
+            _ => None,
+        }
+    }
+
+    fn read_and_write(&mut self, key: usize, kind: Kind, due: Time) {
+        self.read_from_all(key, due);
+        let is_counter = self.keyspace().conflicts == Conflicts::Counter;
+        let context = self.leaderless.clients[0].contexts[key].last().filter(|_| !is_counter);
+        let write = KeyWrite {
+            key,
+            kind,
+            context: context.cloned().unwrap_or_default(),
+            number: None,
+        };
+        self.call_all_replicas(key, Wish::Write(vec![write]), due);
+    }
+
+    /// Repeats a call until it succeeds. All faults have ended, so no write may have an unknown outcome.
+    fn call_until_answered(
+        &mut self,
+        what: &'static str,
+        call: &Call,
+        (group, node): (GroupId, NodeId),
+        due: Time,
+    ) -> Option<Answer> {
+        while self.failure.is_none() {
+            let mut call = call.clone();
+            let operation = self.begin_call(&mut call);
+            let result = self.ask_node(node, group, operation, 2 * SEC);
+            self.end_leaderless_call(&call, &result);
+            match result {
+                Ok(answered) => return Some(answered.answer),
+                Err(error) if matches!(error, RequestError::Unknown { .. }) || self.now > due => {
+                    self.fail(what, format!("{node} answers: {error}\n{}", self.describe()));
+                }
+                Err(_) => self.run_until(self.now + 500 * MS),
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,536 @@
+//! The ledger of a run: all writes, and the rules that each read must follow. It uses no dots or replica clocks.
+//!
+//! Each attempt of a write has a value of its own, so a read shows exactly which writes it contains. Increment number
+//! `i` of a key adds `(-2)^i`, so the value of a counter shows that too.
+//!
+//! A read *reflects* a write if it returns the write, or if another write explains the absence. The other write must
+//! have been entitled to replace the first, and must be returned, a delete, or expired. A read must reflect:
+//! - the writes that its session has written or read, at the level `session`
+//! - the writes that were acknowledged before it began, if both quorums add up to more than N
+//! - the writes that were acknowledged before its staleness bound
+//!
+//! A read must not return a value that one of these writes, or one of its own values, has replaced.
+//!
+//! **Lost writes.** An acknowledged write may be lost only if both of the following happened after the write began.
+//! Every replica that acknowledged it lost its data. W replicas of its group were without their data at the same time.
+//! A replica is without its data from the loss of its disk until it is in sync again. A removed replica has lost its
+//! data too. A write that was never acknowledged may be lost with any one replica. If W replicas were without
+//! their data, the values that a lost write has replaced may stay replaced.
+
+use crate::sim::plan::Plan;
+use crate::sim::time::{MS, Time};
+use bytes::Bytes;
+use fulcrum_types::{Conflicts, GroupId, NodeId, Sibling};
+
+/// A set of the writes of one key. Bit `i` is the write with the number `i`.
+pub type Writes = u128;
+
+/// A violated property, and the reason.
+pub type Violation = (&'static str, String);
+
+/// The bits of the negative powers of -2.
+const ODD_BITS: u64 = 0xaaaa_aaaa_aaaa_aaaa;
+
+/// What a write does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Sets a value, which may have a time to live.
+    Put(Option<Time>),
+    /// Adds to a counter.
+    Increment,
+    /// Deletes values.
+    Delete,
+}
+
+/// The writes that a write replaces, or that a causal context lets it replace.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replaced {
+    /// These writes must disappear.
+    pub surely: Writes,
+    /// These writes may disappear. They include the other attempts of repeated writes.
+    pub possibly: Writes,
+}
+
+/// The acknowledgement of a write.
+#[derive(Clone, Debug)]
+pub struct Acknowledgement {
+    /// When the client received it.
+    pub at: Time,
+    /// The replicas that the receipt names.
+    pub by: Vec<NodeId>,
+    /// The write quorum of the request.
+    pub quorum: u32,
+}
+
+/// One attempt of a write.
+#[derive(Clone, Debug)]
+struct Write {
+    kind: Kind,
+    began: Time,
+    replaces: Replaced,
+    /// All attempts of the same request, including this one.
+    attempts: Writes,
+    acknowledged: Option<Acknowledgement>,
+}
+
+/// A key and its writes.
+#[derive(Clone, Debug)]
+pub struct Key {
+    /// The key.
+    pub name: Bytes,
+    /// Its group.
+    pub group: GroupId,
+    writes: Vec<Write>,
+    /// Writes that were answered with an error that says "not applied".
+    rejected: Writes,
+    /// Writes that a read has returned.
+    returned: Writes,
+}
+
+/// A replica has lost its data.
+#[derive(Clone, Copy, Debug)]
+pub struct Loss {
+    /// When it happened.
+    pub at: Time,
+    /// The group.
+    pub group: GroupId,
+    /// The node of the replica.
+    pub node: NodeId,
+    /// Whether at least W replicas of the group are now without their data.
+    pub exceeds_quorum: bool,
+}
+
+/// What a session knows about one key.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SessionView {
+    /// The writes that the session has written or read.
+    pub seen: Writes,
+    /// The writes among these that a later read of the session no longer returned.
+    pub gone: Writes,
+}
+
+/// The guarantees of one read.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Guarantees {
+    /// When the client sent the read.
+    pub began: Time,
+    /// The number of replicas that had to answer.
+    pub quorum: u32,
+    /// The staleness bound of the receipt.
+    pub staleness: Option<Time>,
+    /// The session when the read began. Empty at levels other than `session`.
+    pub session: SessionView,
+    /// Whether all replicas are equal, so that the read must reflect every acknowledged write.
+    pub is_final: bool,
+}
+
+/// All writes of a run.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    /// The keys of all groups.
+    pub keys: Vec<Key>,
+    /// All losses of data so far.
+    pub losses: Vec<Loss>,
+    /// The largest error that any wall clock has had so far.
+    pub wall_error: Time,
+    conflicts: Conflicts,
+    factor: u32,
+}
+
+fn numbers(mut writes: Writes) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let number = (writes != 0).then(|| writes.trailing_zeros() as usize);
+        writes &= writes.wrapping_sub(1);
+        number
+    })
+}
+
+/// Returns the amount of the increment with this number.
+#[must_use]
+pub fn amount_of(number: usize) -> i64 {
+    (-2i64).pow(number as u32)
+}
+
+/// Returns the increments whose amounts add up to `value`.
+#[must_use]
+pub fn increments_in(value: i64) -> Writes {
+    ((value as u64).wrapping_add(ODD_BITS) ^ ODD_BITS).into()
+}
+
+/// Returns the value of the put with this number.
+#[must_use]
+pub fn value_of(key: usize, number: usize) -> Bytes {
+    Bytes::from(format!("{key}.{number}"))
+}
+
+impl Key {
+    fn select(&self, is_selected: impl Fn(&Write) -> bool) -> Writes {
+        let selected = self.writes.iter().enumerate().filter(|(_, write)| is_selected(write));
+        selected.fold(0, |all, (number, _)| all | 1 << number)
+    }
+
+    fn union(&self, of: Writes, part: impl Fn(&Write) -> Writes) -> Writes {
+        numbers(of).fold(0, |all, number| all | part(&self.writes[number]))
+    }
+
+    fn with_attempts(&self, writes: Writes) -> Writes {
+        self.union(writes, |write| write.attempts)
+    }
+
+    fn describe(&self, number: usize) -> String {
+        let (name, write) = (self.name.escape_ascii(), &self.writes[number]);
+        let ended = match &write.acknowledged {
+            Some(done) => format!("acknowledged at {} ms by {:?}", done.at / MS, done.by),
+            None => "not acknowledged".into(),
+        };
+        let (kind, began) = (write.kind, write.began / MS);
+        format!("write {number} of '{name}' ({kind:?}, sent at {began} ms, {ended})")
+    }
+}
+
+impl Ledger {
+    /// Creates the empty ledger of a plan.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let Some(chosen) = &plan.leaderless else {
+            return Self::default();
+        };
+        let keys = plan.groups.iter().flat_map(|of| {
+            of.keys.iter().map(|name| Key {
+                name: name.clone(),
+                group: of.group,
+                writes: Vec::new(),
+                rejected: 0,
+                returned: 0,
+            })
+        });
+        Self {
+            keys: keys.collect(),
+            conflicts: chosen.keyspace.conflicts,
+            factor: chosen.keyspace.replication_factor,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the ledger has room for another write of a client. It reserves room for the final checks.
+    #[must_use]
+    pub fn has_room(&self, key: usize) -> bool {
+        let most = if self.conflicts == Conflicts::Counter { 52 } else { 116 };
+        self.writes_of(key) < most
+    }
+
+    /// Returns the number of writes of a key.
+    #[must_use]
+    pub fn writes_of(&self, key: usize) -> usize {
+        self.keys[key].writes.len()
+    }
+
+    /// Records a write that a client sends, and returns its number. `repeats` is an earlier attempt of the request.
+    pub fn begin(&mut self, key: usize, kind: Kind, began: Time, replaces: Replaced, repeats: Option<usize>) -> usize {
+        let writes = &mut self.keys[key].writes;
+        let number = writes.len();
+        let attempts = repeats.map_or(0, |earlier| writes[earlier].attempts) | 1 << number;
+        writes.push(Write {
+            kind,
+            began,
+            replaces,
+            attempts,
+            acknowledged: None,
+        });
+        numbers(attempts).for_each(|attempt| writes[attempt].attempts = attempts);
+        number
+    }
+
+    /// Records that a write was certainly not applied.
+    ///
+    /// # Errors
+    /// A read has returned the write.
+    pub fn reject(&mut self, key: usize, number: usize) -> Result<(), Violation> {
+        self.keys[key].rejected |= 1 << number;
+        self.check_rejected(key)
+    }
+
+    fn check_rejected(&self, key: usize) -> Result<(), Violation> {
+        let key = &self.keys[key];
+        let Some(number) = numbers(key.rejected & key.returned).next() else {
+            return Ok(());
+        };
+        let reason = format!("a read returned {}, which was rejected", key.describe(number));
+        Err(("convergence (rejected write applied)", reason))
+    }
+
+    /// Records the acknowledgement of a write that `replica` accepted. Returns what the context of the response covers.
+    pub fn acknowledge(&mut self, key: usize, number: usize, replica: NodeId, done: Acknowledgement) -> Replaced {
+        let (of, write) = (&self.keys[key], &self.keys[key].writes[number]);
+        let is_only_attempt = write.attempts == 1 << number;
+        // These writes replace everything that their replica has stored.
+        let replaces_stored = match self.conflicts {
+            Conflicts::Siblings => false,
+            Conflicts::LastWriterWins => is_only_attempt,
+            Conflicts::Counter => write.kind == Kind::Delete && is_only_attempt,
+        };
+        let stored = of.select(|earlier| {
+            let is_stored = |done: &Acknowledgement| done.at < write.began && done.by.contains(&replica);
+            replaces_stored
+                && earlier.acknowledged.as_ref().is_some_and(is_stored)
+                && !self
+                    .losses_after(of.group, earlier.began)
+                    .any(|loss| loss.node == replica)
+        });
+        let write = &mut self.keys[key].writes[number];
+        write.acknowledged = Some(done);
+        write.replaces.surely |= stored;
+        Replaced {
+            surely: write.replaces.surely | if is_only_attempt { write.attempts } else { 0 },
+            possibly: write.replaces.possibly | write.attempts,
+        }
+    }
+
+    /// Returns what the context of a read with these values covers.
+    #[must_use]
+    pub fn context_of(&self, key: usize, values: Writes) -> Replaced {
+        let key = &self.keys[key];
+        Replaced {
+            surely: values | key.union(values, |write| write.replaces.surely),
+            possibly: key.union(values, |write| write.attempts | write.replaces.possibly),
+        }
+    }
+
+    /// Returns the writes that the values of a response contain.
+    ///
+    /// # Errors
+    /// No client has written such values.
+    pub fn writes_in(&self, key: usize, values: &[Sibling]) -> Result<Writes, Violation> {
+        let of = &self.keys[key];
+        let writes_in = |sibling: &Sibling| {
+            let text = std::str::from_utf8(&sibling.value).ok()?;
+            if self.conflicts == Conflicts::Counter {
+                return text.parse().ok().map(increments_in);
+            }
+            Writes::checked_shl(1, text.strip_prefix(&format!("{key}."))?.parse().ok()?)
+        };
+        let most = if self.conflicts == Conflicts::Siblings {
+            usize::MAX
+        } else {
+            1
+        };
+        let all = values.iter().try_fold(0, |all, sibling| {
+            writes_in(sibling).filter(|one| all & one == 0).map(|one| all | one)
+        });
+        all.filter(|_| values.len() <= most).ok_or_else(|| {
+            let reason = format!("'{}' has the values {values:?}", of.name.escape_ascii());
+            ("convergence (value never written)", reason)
+        })
+    }
+
+    /// Checks the values that a read has returned at the time `now`.
+    ///
+    /// # Errors
+    /// The first rule that the read breaks.
+    pub fn check_read(&mut self, key: usize, values: Writes, read: &Guarantees, now: Time) -> Result<(), Violation> {
+        self.check_values(key, values)?;
+        let of = &self.keys[key];
+        let acknowledged = |counts: &dyn Fn(&Acknowledgement) -> bool| {
+            of.select(|write| write.acknowledged.as_ref().is_some_and(counts))
+        };
+        let overlaps = |done: &Acknowledgement| done.at < read.began && done.quorum + read.quorum > self.factor;
+        let is_older = |done: &Acknowledgement| read.staleness.is_some_and(|bound| done.at + bound < read.began);
+        let rules = [
+            ("durability", acknowledged(&|_| read.is_final)),
+            ("durability (quorum read)", acknowledged(&overlaps)),
+            ("staleness", acknowledged(&is_older)),
+            ("sessions", read.session.seen),
+        ];
+        for (property, writes) in rules {
+            let required = writes & !of.select(|write| self.may_be_lost(of.group, write));
+            self.check_reflects(of, values, required, now)
+                .map_err(|reason| (property, format!("{reason}; {read:?}")))?;
+        }
+        // Replicas disagree on expiry, and a read shows only one attempt of a request. A lost disk can take the only
+        // copy of the write that replaced a value.
+        let may_return = of.select(|write| {
+            matches!(write.kind, Kind::Put(Some(_)))
+                || write.attempts.count_ones() > 1
+                || self.losses_after(of.group, write.began).next().is_some()
+        });
+        let hides_values = self.conflicts == Conflicts::LastWriterWins && self.expired(of, now) != 0;
+        match numbers(values & read.session.gone & !may_return).next() {
+            Some(number) if !hides_values => {
+                let reason = format!("{} had disappeared for a session, and returned", of.describe(number));
+                Err(("sessions (monotonic reads)", reason))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the rules that hold for the values of a read at any level.
+    fn check_values(&mut self, key: usize, values: Writes) -> Result<(), Violation> {
+        let of = &mut self.keys[key];
+        if let Some(number) = numbers(values & !of.select(|write| write.kind != Kind::Delete)).next() {
+            let reason = format!("no client has sent write {number} of '{}'", of.name.escape_ascii());
+            return Err(("convergence (value never written)", reason));
+        }
+        of.returned |= values;
+        for number in numbers(values) {
+            let write = &of.writes[number];
+            if let Some(other) = numbers(values & !(1 << number) & (write.attempts | write.replaces.surely)).next() {
+                let (one, other) = (of.describe(number), of.describe(other));
+                let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
+                return Err(("convergence (replaced value returned)", reason));
+            }
+        }
+        self.check_rejected(key)
+    }
+
+    fn check_reflects(&self, key: &Key, values: Writes, required: Writes, now: Time) -> Result<(), String> {
+        // A read cannot show these writes, so any of them may have been applied.
+        let is_hidden = |write: &Write| {
+            let mut losses = self.losses_after(key.group, write.began);
+            write.kind == Kind::Delete || (losses.any(|loss| loss.exceeds_quorum) && self.may_be_lost(key.group, write))
+        };
+        let hidden = (key.select(is_hidden) | self.expired(key, now)) & !key.rejected;
+        let witnesses = match self.conflicts {
+            Conflicts::LastWriterWins if values != 0 => values,
+            _ => values | hidden,
+        };
+        let explained = key.with_attempts(witnesses | key.union(witnesses, |write| write.replaces.possibly));
+        let shown = || format!("{:?}", numbers(values).collect::<Vec<_>>());
+        for number in numbers(required) {
+            let write = &key.writes[number];
+            if let Some(old) = numbers(values & write.replaces.surely).next() {
+                let (old, new) = (key.describe(old), key.describe(number));
+                return Err(format!("a read returned {old}, although {new} replaced it"));
+            }
+            let may_replace = |other: usize| self.may_replace_without_context(key, &key.writes[other], write);
+            if explained & 1 << number == 0 && !numbers(witnesses).any(may_replace) {
+                let (write, values) = (key.describe(number), shown());
+                return Err(format!("a read with the writes {values} lacks {write}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `new` may replace `old` although its client has not seen `old`.
+    fn may_replace_without_context(&self, key: &Key, new: &Write, old: &Write) -> bool {
+        let margin = match (self.conflicts, new.kind) {
+            // Each write can raise the timestamp of a key by 1 ms above the wall clock.
+            (Conflicts::LastWriterWins, _) => 2 * self.wall_error + (key.writes.len() as Time + 1) * MS,
+            (Conflicts::Counter, Kind::Delete) => 0,
+            _ => return false,
+        };
+        let first = numbers(old.attempts).next().map_or(old, |first| &key.writes[first]);
+        let ended = new.acknowledged.as_ref().filter(|_| new.attempts.count_ones() == 1);
+        ended.is_none_or(|done| done.at + margin >= first.began)
+    }
+
+    /// Returns the writes whose time to live may have passed on some wall clock.
+    fn expired(&self, key: &Key, now: Time) -> Writes {
+        let latest = now + 2 * self.wall_error + MS;
+        key.select(|write| matches!(write.kind, Kind::Put(Some(ttl)) if write.began + ttl <= latest))
+    }
+
+    fn losses_after(&self, group: GroupId, time: Time) -> impl Iterator<Item = &Loss> {
+        let losses = self.losses.iter();
+        losses.filter(move |loss| loss.group == group && loss.at >= time)
+    }
+
+    fn may_be_lost(&self, group: GroupId, write: &Write) -> bool {
+        let losses = || self.losses_after(group, write.began);
+        let Some(done) = &write.acknowledged else {
+            return losses().next().is_some();
+        };
+        losses().any(|loss| loss.exceeds_quorum) && done.by.iter().all(|node| losses().any(|loss| loss.node == *node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::time::SEC;
+
+    const GROUP: GroupId = GroupId(1);
+    const FINAL: Guarantees = Guarantees {
+        began: 100 * SEC,
+        quorum: 1,
+        staleness: None,
+        session: SessionView { seen: 0, gone: 0 },
+        is_final: true,
+    };
+
+    fn ledger(conflicts: Conflicts) -> Ledger {
+        let key = Key {
+            name: Bytes::from("k"),
+            group: GROUP,
+            writes: Vec::new(),
+            rejected: 0,
+            returned: 0,
+        };
+        Ledger {
+            keys: vec![key],
+            conflicts,
+            factor: 3,
+            ..Ledger::default()
+        }
+    }
+
+    /// Adds a write that n1 and n2 acknowledge. Each write begins one second after the previous one.
+    fn write(ledger: &mut Ledger, kind: Kind, context: Replaced) -> Replaced {
+        let at = ledger.keys[0].writes.len() as Time * SEC;
+        let number = ledger.begin(0, kind, at, context, None);
+        let by = vec![NodeId(1), NodeId(2)];
+        ledger.acknowledge(0, number, NodeId(3), Acknowledgement { at, by, quorum: 2 })
+    }
+
+    /// Returns the sets of writes that a final read may return.
+    fn allowed(ledger: &mut Ledger) -> Vec<Writes> {
+        (0..16)
+            .filter(|values| ledger.check_read(0, *values, &FINAL, FINAL.began).is_ok())
+            .collect()
+    }
+
+    #[test]
+    fn a_put_replaces_exactly_what_its_context_covers() {
+        let mut ledger = ledger(Conflicts::Siblings);
+        let first = write(&mut ledger, Kind::Put(None), Replaced::default());
+        write(&mut ledger, Kind::Put(None), Replaced::default());
+        write(&mut ledger, Kind::Put(None), first);
+        assert_eq!(allowed(&mut ledger), [0b110]);
+    }
+
+    #[test]
+    fn the_later_write_must_win_unless_wall_clocks_were_wrong() {
+        let mut ledger = ledger(Conflicts::LastWriterWins);
+        write(&mut ledger, Kind::Put(None), Replaced::default());
+        write(&mut ledger, Kind::Put(None), Replaced::default());
+        assert!(!allowed(&mut ledger).contains(&0b01));
+        ledger.wall_error = SEC;
+        assert!(allowed(&mut ledger).contains(&0b01));
+    }
+
+    #[test]
+    fn a_counter_shows_its_increments() {
+        let sum = amount_of(0) + amount_of(3) + amount_of(60);
+        assert_eq!(increments_in(sum), 1 | 1 << 3 | 1 << 60);
+        let mut ledger = ledger(Conflicts::Counter);
+        for kind in [Kind::Increment, Kind::Delete, Kind::Increment] {
+            write(&mut ledger, kind, Replaced::default());
+        }
+        assert_eq!(allowed(&mut ledger), [0b100, 0b101]);
+    }
+
+    #[test]
+    fn only_the_loss_of_a_whole_quorum_at_once_excuses_a_lost_write() {
+        let mut ledger = ledger(Conflicts::Siblings);
+        write(&mut ledger, Kind::Put(None), Replaced::default());
+        for (nodes, exceeds_quorum, expected) in [([1, 2], false, 1), ([1, 3], true, 1), ([1, 2], true, 2)] {
+            let loss = |node| Loss {
+                at: SEC,
+                group: GROUP,
+                node: NodeId(node),
+                exceeds_quorum,
+            };
+            ledger.losses = nodes.map(loss).into();
+            assert_eq!(allowed(&mut ledger).len(), expected, "{nodes:?}");
+        }
+    }
+}

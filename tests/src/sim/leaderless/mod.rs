@@ -1,0 +1,129 @@
+//! Simulation of `leaderless` keyspaces: clients write at every replica while faults occur and replicas are replaced.
+//!
+//! **Real code:** whole shard-nodes with the leaderless core. **Simulated:** the clients (`clients`) and placement
+//! (`replicas`).
+//!
+//! **Faults:** all faults of nodes, of the network and of the metadata store. Some seeds lose more disks than the write
+//! quorum tolerates.
+//!
+//! **Checks:** the [`ledger`] judges every response when it arrives. It knows only what clients sent and received, and
+//! which disks were lost. After all faults have ended, `judge` checks convergence and garbage collection.
+
+pub mod ledger;
+pub mod plan;
+
+mod clients;
+pub(super) mod judge;
+pub(super) mod replicas;
+
+use super::client::Tally;
+use super::plan::Plan;
+use super::rng::Rng;
+use super::time::{MS, Time};
+use super::world::{SimulationEvent, World};
+use clients::{Call, Client};
+use fulcrum_types::{GroupId, Member};
+use ledger::Ledger;
+use replicas::Replacement;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Event name: a read returned several values of a key.
+pub const SIBLINGS: &str = "read with siblings";
+/// Event name: a client repeated a write whose outcome was unknown.
+pub const RETRIED: &str = "write repeated";
+/// Event name: placement replaced a replica.
+pub const REPLACED: &str = "replica replaced";
+/// Event name: a node started on an older copy of its disk.
+pub const OLD_DISK: &str = "older disk";
+/// Event name: a read stated a staleness bound that repair had proved.
+pub const BOUND_BY_REPAIR: &str = "bound proved by repair";
+
+/// An event of the simulation of leaderless keyspaces.
+#[derive(Debug)]
+pub enum LeaderlessEvent {
+    /// The client with this number starts its next operation.
+    Next(usize),
+    /// The client stops waiting for the call with this number.
+    Silence(u64),
+    /// Placement takes its next step, and the status of all replicas is checked.
+    Operate,
+}
+
+/// The clients, the ledger and the state of placement. Unused in runs without a [`plan::LeaderlessPlan`].
+pub struct Leaderless {
+    /// Client operations by outcome.
+    pub tally: Tally,
+    ledger: Ledger,
+    clients: Vec<Client>,
+    /// The calls without a response, by number.
+    calls: BTreeMap<u64, Call>,
+    last_call: u64,
+    /// Whether the network drops the requests of clients that are still in flight.
+    pub(super) drops_requests: bool,
+    replacement: Option<Replacement>,
+    /// Members of the in-sync sets whose data is lost.
+    lost: BTreeSet<(GroupId, Member)>,
+    /// Whether all replicas of a group have been without their data at the same time.
+    has_lost_everything: bool,
+    /// Whether placement has added a replica to a group.
+    has_added_replica: bool,
+    rng: Rng,
+}
+
+impl Leaderless {
+    /// Creates the state for a plan.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let ledger = Ledger::new(plan);
+        let clients = plan.leaderless.as_ref().map_or(0, |chosen| chosen.clients);
+        Self {
+            tally: Tally::default(),
+            clients: (0..clients).map(|_| Client::new(ledger.keys.len())).collect(),
+            ledger,
+            calls: BTreeMap::new(),
+            last_call: 0,
+            drops_requests: false,
+            replacement: None,
+            lost: BTreeSet::new(),
+            has_lost_everything: false,
+            has_added_replica: false,
+            rng: Rng::new(plan.seed ^ 0x1ead_e71e),
+        }
+    }
+
+    /// Returns the number of clients.
+    #[must_use]
+    pub fn clients(&self) -> usize {
+        self.clients.len()
+    }
+}
+
+impl World {
+    pub(super) fn begin_leaderless(&mut self) {
+        if self.plan.leaderless.is_none() {
+            return;
+        }
+        self.plan_leaderless(100 * MS, LeaderlessEvent::Operate);
+        for client in 0..self.leaderless.clients() {
+            let after = self.leaderless.rng.range(0, 200 * MS);
+            self.plan_leaderless(after, LeaderlessEvent::Next(client));
+        }
+    }
+
+    fn plan_leaderless(&mut self, after: Time, event: LeaderlessEvent) {
+        self.queue.at(self.now + after, SimulationEvent::Leaderless(event));
+    }
+
+    pub(super) fn leaderless_event(&mut self, event: LeaderlessEvent) {
+        match event {
+            LeaderlessEvent::Next(client) => self.next_leaderless_call(client),
+            LeaderlessEvent::Silence(call) => self.leaderless_silence(call),
+            LeaderlessEvent::Operate => {
+                self.check_leaderless_replicas();
+                self.copy_a_disk();
+                self.replace_a_replica();
+                self.plan_leaderless(100 * MS, LeaderlessEvent::Operate);
+            }
+        }
+    }
+}
