@@ -118,6 +118,12 @@ impl Network {
         self.quality = Quality::GOOD;
     }
 
+    /// Returns the time at which all messages that were sent so far have arrived.
+    #[must_use]
+    pub fn last_arrival(&self) -> Time {
+        self.latest.values().copied().max().unwrap_or(0)
+    }
+
     /// Returns whether this direction is interrupted.
     #[must_use]
     pub fn is_partitioned(&self, from: Endpoint, to: Endpoint) -> bool {

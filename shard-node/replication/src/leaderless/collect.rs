@@ -69,8 +69,12 @@ impl Core {
     /// write that was lost together with its actor.
     pub(super) fn note_awaited(&mut self, object: &Object, dot: Dot) {
         let is_present = object.version(dot).is_some_and(Version::is_seen);
-        let is_unknown = !is_present && !self.state.clock.actors().any(|actor| actor == dot.actor);
-        self.awaits_retirement |= is_unknown && era_of(dot.actor) == self.state.era;
+        self.awaits_retirement |= !is_present && self.is_unknown_in_era(dot.actor);
+    }
+
+    /// Whether an actor belongs to the current era, and the replica has none of its writes.
+    pub(super) fn is_unknown_in_era(&self, actor: DataId) -> bool {
+        era_of(actor) == self.state.era && !self.state.clock.actors().any(|known| known == actor)
     }
 
     /// Continues with the last actor of the previous incarnation.
@@ -156,6 +160,11 @@ impl Core {
 
     /// Raises the floor and takes the steps of retirement, as far as the covered reports allow.
     pub(super) fn raise_floor(&mut self, now: Mono) {
+        if self.others.is_empty() && !self.state.ready {
+            // The configuration may be outdated or come from an old disk. Replicas that were added since then would
+            // discard their data if this one retired actors alone.
+            return;
+        }
         let covered = |node| self.peers.get(node)?.covered.as_ref();
         let reports: Option<Vec<&Report>> = self.others.iter().map(covered).collect();
         let Some(reports) = reports.filter(|_| !self.is_removed() && !self.state.discarding) else {

@@ -310,6 +310,11 @@ impl Core {
             // The probe shows the old version to the sender, which then includes its configuration.
             return Ok(());
         }
+        if header.version < self.state.membership.version && header.forgotten > self.state.clean() {
+            // The message may predate a loss of all disks, so it must not make this replica discard newer writes. A
+            // running sender learns the configuration from the next probe.
+            return Ok(());
+        }
         self.follow_eras(step, &header)?;
         while !decoder.is_done() && !self.state.discarding {
             let Some(body) = Body::read(&mut decoder) else {

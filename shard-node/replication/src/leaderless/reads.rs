@@ -12,7 +12,7 @@ use super::records::decode_stored;
 use super::writes::invalid;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Level, Mode, Mono, NodeId, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
+    Answer, Dot, Level, Mode, Mono, NodeId, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
     VersionVector, WriteId,
 };
 use std::time::Duration;
@@ -195,6 +195,8 @@ impl Core {
 
     /// The number of replicas that the read's level requires, or `None` while it must wait for more of them.
     fn required(&mut self, now: Mono, read: &mut PendingRead) -> Result<Option<usize>, RequestError> {
+        // A removal can lower the quorum, so the response of a removed replica must no longer count.
+        read.responders.retain(|node| self.is_in_sync(*node));
         let (level, asked) = (read.request.level, (read.request.quorum as usize).max(1));
         let is_late = now.since(read.level_since) >= self.options.catch_up_within;
         let (required, is_proved) = match level {
@@ -232,6 +234,10 @@ impl Core {
             return Err(self.no_quorum(required));
         }
         if !is_proved && (is_late || self.reachable() == 1) {
+            // The session may depend on an actor that was lost with all its writes. Only a new era retires that actor.
+            let is_lost = |dot: Dot| !read.bases.covers(dot) && self.is_unknown_in_era(dot.actor);
+            let needs_era = level == Level::Session && read.request.seen_clock.actors().any(is_lost);
+            self.awaits_retirement |= needs_era;
             return Err(self.cannot_serve(now, level));
         }
         Ok(None)

@@ -45,12 +45,32 @@ impl World {
         self.wait("progress (every request answered)", due, |world| {
             world.hosts.values().all(|host| host.callers.is_empty())
         });
+        // An iteration that was paused or stalled before the faults ended still waits for its planned time.
+        self.wait("progress (no stalled iteration)", due, |world| {
+            world.hosts.values().all(|host| !host.busy)
+        });
+        // A healed link keeps its order, so a delayed message would hold back the responses below.
+        self.run_until(self.now.max(self.network.last_arrival()));
+        // A removed replica can still supply a write that no member has. Members give up after at most 4 s of silence.
+        let latest = self.now + 8 * SEC;
+        while self.failure.is_none() && self.now < latest && self.is_handing_over() {
+            self.run_until(self.now + 20 * MS);
+        }
         self.wait("convergence", due, World::is_quiet);
         for (group, node) in self.all_replicas() {
             let mut call = Call::new(0, group, Wish::Scan(100, Level::Eventual), 0);
             call.is_final = true;
             self.call_until_answered("progress (a scan at each replica)", &call, (group, node), due);
         }
+    }
+
+    /// Returns whether a removed replica may have writes that the members lack.
+    fn is_handing_over(&self) -> bool {
+        self.plan.groups.iter().any(|plan| {
+            let removed = self.hosts.keys().filter(|node| !plan.replicas.contains(node));
+            let mut statuses = removed.filter_map(|node| self.leaderless_status(plan.group, *node));
+            statuses.any(|status| !status.handed_over)
+        })
     }
 
     fn continue_sessions(&mut self, due: Time) {
