@@ -78,6 +78,17 @@ pub(crate) struct OneKey<'a> {
     pub(crate) session: Option<&'a v1::SessionToken>,
 }
 
+impl<'a> OneKey<'a> {
+    fn write(keyspace: &'a str, key: &'a [u8], session: Option<&'a v1::SessionToken>) -> Self {
+        Self {
+            keyspace,
+            key,
+            level: None,
+            session,
+        }
+    }
+}
+
 pub(crate) fn kv(channel: Transport) -> KvClient<Transport> {
     KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -149,34 +160,19 @@ unary!(kv.get(GetRequest) -> GetResponse, write: false; span: "fulcrum.v1.Kv/Get
 unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Put";
     streamed: keys(Op::Put) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey {
-            keyspace: &self.keyspace,
-            key: &self.key,
-            level: None,
-            session: self.session.as_ref(),
-        })
+        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
     }
 );
 unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete";
     streamed: keys(Op::Delete) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey {
-            keyspace: &self.keyspace,
-            key: &self.key,
-            level: None,
-            session: self.session.as_ref(),
-        })
+        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
     }
 );
 unary!(kv.increment(IncrementRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Increment";
     streamed: keys(Op::Increment) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
-        Some(OneKey {
-            keyspace: &self.keyspace,
-            key: &self.key,
-            level: None,
-            session: self.session.as_ref(),
-        })
+        Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
     },
     fn is_repeatable(&self) -> bool {
         self.ordered_only

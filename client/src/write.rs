@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fulcrum_common::wire::types::{condition_to_wire, millis};
 use fulcrum_common::wire::v1;
 use fulcrum_common::wire::v1::pipeline_op::Op;
-use fulcrum_types::{Condition, Mode, Mutation, RequestError, Sibling, WriteOp};
+use fulcrum_types::{Condition, Mode, Mutation, RequestError, Sibling, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -321,15 +321,47 @@ impl<'a> BatchWrite<'a> {
                 answer => return answer,
             }
         }
-        self.send_with_contexts(until).await
+        let (mut written, has_read_ordered) = self.send_with_contexts(until).await?;
+        if has_read_ordered {
+            Box::pin(self.repeat_moved(&mut written, until)).await;
+        }
+        Ok(written)
+    }
+
+    /// Repeats the writes that a leaderless group has stored without replacing all values. An ordered group returns no
+    /// context, and a key can move to a leaderless group between the read and the write. If a repetition fails, the
+    /// first outcome stays, and states the number of siblings.
+    async fn repeat_moved(&self, written: &mut BatchWriteResult, until: Instant) {
+        let numbered = self.ops.iter().enumerate();
+        let last_writes: HashMap<&Bytes, usize> = numbered.map(|(place, op)| (&op.key, place)).collect();
+        let has_left_values = |place: &usize| match (&self.ops[*place], &written.items[*place]) {
+            (op, Ok(WriteOutcome::Stored { siblings, .. })) => {
+                self.needs_context(op) && *siblings > u32::from(op.mutation.value().is_some())
+            }
+            _ => false,
+        };
+        let places: Vec<usize> = last_writes.into_values().filter(has_left_values).collect();
+        let batch = Self {
+            options: self.options.clone(),
+            ops: places.iter().map(|place| self.ops[*place].clone()).collect(),
+            ..*self
+        };
+        let Ok((repeated, _)) = batch.send_with_contexts(until).await else {
+            return;
+        };
+        for (place, item) in places.into_iter().zip(repeated.items).filter(|(_, item)| item.is_ok()) {
+            written.items[place] = item;
+        }
+        written.receipts.extend(repeated.receipts);
     }
 
     fn needs_context(&self, op: &WriteOp) -> bool {
         !self.is_blind && op.context.is_empty() && op.condition == Condition::None && !op.is_increment()
     }
 
-    /// Reads the missing contexts, and sends the writes whose context could be read.
-    async fn send_with_contexts(&self, until: Instant) -> Result<BatchWriteResult, Error> {
+    /// Reads the missing contexts, and sends the writes whose context could be read. Also returns whether an ordered
+    /// group answered a read.
+    async fn send_with_contexts(&self, until: Instant) -> Result<(BatchWriteResult, bool), Error> {
         let numbered = self.ops.iter().enumerate();
         let lacking = numbered.clone().filter(|(_, op)| self.needs_context(op));
         let last_writes: HashMap<&Bytes, usize> = lacking.map(|(place, op)| (&op.key, place)).collect();
@@ -364,7 +396,7 @@ impl<'a> BatchWrite<'a> {
                 .and_then(|at| written.items[at].clone())
         };
         written.items = numbered.map(item).collect();
-        Ok(written)
+        Ok((written, read.receipts.iter().any(|receipt| receipt.mode.is_ordered())))
     }
 
     async fn read(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {

@@ -1,6 +1,7 @@
 //! Tests which causal context a put gets if its caller supplies none, while the keyspace changes its mode.
 
 use crate::support::connected;
+use fulcrum_types::{Mutation, WriteOp, WriteOutcome};
 
 #[tokio::test]
 async fn a_put_reads_its_context_only_if_the_client_knows_none() {
@@ -27,4 +28,16 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
             assert_eq!(seen, (vec![context.into()], requests), "pipelined: {is_pipelined}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_batch_repeats_a_delete_whose_key_became_leaderless_after_the_read() {
+    let (fake, client) = connected().await;
+    let delete = WriteOp::new("a", Mutation::Delete);
+    let written = client.keyspace("k").batch_write([delete]).await.unwrap();
+    assert!(matches!(
+        written.items[..],
+        [Ok(WriteOutcome::Stored { siblings: 0, .. })]
+    ));
+    assert_eq!(fake.with(|state| state.contexts.clone()), ["", "read"]);
 }

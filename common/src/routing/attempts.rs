@@ -179,7 +179,7 @@ pub struct Attempts {
     gone: Option<Box<RequestError>>,
     /// The `NoMajority` or lasting `NoQuorum` error, if a replica has returned one since the last pause. The request
     /// fails with this error if no replica gives a different response.
-    no_majority: Option<Box<RequestError>>,
+    too_few_replicas: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
     others_respond: bool,
 }
@@ -204,7 +204,7 @@ impl Attempts {
             is_prepare: false,
             last: None,
             gone: None,
-            no_majority: None,
+            too_few_replicas: None,
             others_respond: false,
         }
     }
@@ -301,7 +301,7 @@ impl Attempts {
         if let RequestError::NoMajority { .. } = error {
             // Try another replica: this one may be cut off by a partition, and the majority on the other side may have
             // a primary.
-            self.no_majority = Some(Box::new(error.clone()));
+            self.too_few_replicas = Some(Box::new(error.clone()));
             self.last = Some(Box::new(error));
             return self.another(view, node);
         }
@@ -356,7 +356,7 @@ impl Attempts {
         match &error {
             RequestError::NoQuorum { .. } => {
                 let waited = spent.saturating_sub(*self.short_since.get_or_insert(spent));
-                self.no_majority = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
+                self.too_few_replicas = (waited >= QUORUM_TIMEOUT).then(|| Box::new(error.clone()));
             }
             RequestError::NotPrimary { hint } | RequestError::CannotServe { hint, .. } => self.hint = *hint,
             _ => {}
@@ -449,8 +449,8 @@ impl Attempts {
         if let Some(gone) = self.gone.take() {
             return Some(*gone);
         }
-        let no_majority = self.no_majority.take().filter(|_| !self.others_respond)?;
-        Some(self.finally(*no_majority))
+        let too_few_replicas = self.too_few_replicas.take().filter(|_| !self.others_respond)?;
+        Some(self.finally(*too_few_replicas))
     }
 
     fn choose(&self, view: &RoutingView) -> Option<NodeId> {
@@ -494,7 +494,7 @@ impl Attempts {
 
     fn pause_for(&mut self, pause: Duration) -> Next {
         self.unable.clear();
-        self.no_majority = None;
+        self.too_few_replicas = None;
         self.others_respond = false;
         self.hint = None;
         self.rotation = self.rotation.wrapping_add(1);

@@ -330,12 +330,37 @@ impl Kv for FakeServer {
         conclude(reaction, Response::new(answer)).await
     }
 
-    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+    /// Reports all keys as missing. The keys then move to a leaderless group.
+    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        let (context, receipt) = match self.with(|state| std::mem::replace(&mut state.is_leaderless, true)) {
+            true => ("read".into(), self.leaderless_receipt()),
+            false => (bytes::Bytes::new(), self.receipt(1)),
+        };
+        let result = Some(v1::batch_get_response::item::Result::Missing(Default::default()));
+        let items = vec![v1::batch_get_response::Item { result, context }; request.get_ref().keys.len()];
+        let receipts = vec![receipt];
+        Ok(Response::new(v1::BatchGetResponse { items, receipts }))
     }
 
-    async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+    /// Acts like a leaderless group in which every key has one value, and every write is a delete.
+    async fn batch_write(
+        &self,
+        request: Request<v1::BatchWriteRequest>,
+    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        if request.get_ref().ordered_only {
+            let (feature, mode) = (Feature::OrderedWrites, Mode::Leaderless);
+            return Err(status::error_to_status(&RequestError::NotInMode { feature, mode }));
+        }
+        let item = |write: v1::Write| {
+            self.with(|state| state.contexts.push(write.context.clone()));
+            let (siblings, context) = (u32::from(write.context.is_empty()), write.context);
+            let outcome = WriteOutcome::Stored { context, siblings }.into();
+            let result = Some(v1::batch_write_response::item::Result::Outcome(outcome));
+            v1::batch_write_response::Item { result }
+        };
+        let items = request.into_inner().writes.into_iter().map(item).collect();
+        let receipts = vec![self.leaderless_receipt()];
+        Ok(Response::new(v1::BatchWriteResponse { items, receipts }))
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
