@@ -18,6 +18,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// The lowest value of `limits.move_rate_min`.
+const MOVE_RATE_MIN: ByteSize = ByteSize(64 * 1024);
+
 /// All settings of a shard-node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -44,7 +47,7 @@ pub struct ShardNodeConfig {
     /// File that lists the faults that the node injects into itself, for tests of a whole cluster. Default: none. Never
     /// use it with data that matters.
     pub failpoints: Option<PathBuf>,
-    /// Queue limits.
+    /// Limits of queues and of slot moves.
     pub limits: LimitsConfig,
     /// Intervals, deadlines and timeouts.
     pub times: TimesConfig,
@@ -60,7 +63,7 @@ pub struct ShardNodeConfig {
     pub tls: TlsConfig,
 }
 
-/// Queue limits. Requests and messages above a limit are rejected or dropped, and counted.
+/// Limits of queues and of slot moves. Requests and messages above a limit are rejected or dropped, and counted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
@@ -74,6 +77,8 @@ pub struct LimitsConfig {
     pub queued_peer_messages: usize,
     /// Bytes that wait to be sent to one peer.
     pub queued_bytes_per_peer: usize,
+    /// Lowest rate of a slot move, in bytes per second. The move keeps this rate even if it slows client writes down.
+    pub move_rate_min: ByteSize,
 }
 
 /// When a replica that delays commits leaves the in-sync set, and when it returns.
@@ -161,6 +166,7 @@ impl Default for LimitsConfig {
             outstanding_per_stream: 8_192,
             queued_peer_messages: 16_384,
             queued_bytes_per_peer: 64 * 1024 * 1024,
+            move_rate_min: ByteSize(fulcrum_slot_move::Settings::default().min_rate),
         }
     }
 }
@@ -274,6 +280,10 @@ impl Validate for LimitsConfig {
             ("limits.queued_peer_messages", self.queued_peer_messages),
             ("limits.queued_bytes_per_peer", self.queued_bytes_per_peer),
         ];
+        if self.move_rate_min < MOVE_RATE_MIN {
+            let reason = format!("must be {MOVE_RATE_MIN} or more, so that moves finish");
+            return Err(invalid("limits.move_rate_min", reason));
+        }
         match counts.into_iter().find(|(_, bound)| *bound == 0) {
             Some((key, _)) => Err(invalid(key, "must be 1 or more")),
             None => Ok(()),
@@ -370,6 +380,7 @@ mod tests {
             |c| c.limits.outstanding_per_stream = 0,
             &["limits.outstanding_per_stream"],
         );
+        rejects(|c| c.limits.move_rate_min.0 = 1, &["limits.move_rate_min", "64KiB"]);
         rejects(|c| c.memory = Some(ByteSize(1 << 20)), &["memory", "32MiB"]);
         rejects(|c| c.times.tick = Duration::ZERO, &["times.tick"]);
         rejects(|c| c.times.placement_check = Duration::ZERO, &["times.placement_check"]);

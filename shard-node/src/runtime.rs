@@ -360,6 +360,7 @@ async fn start(
             clock: clock.clone(),
             reports: scales.clone(),
             metrics: move_metrics,
+            min_rate: config.limits.move_rate_min.0,
         };
         AbortOnDropHandle::new(tokio::spawn(runner.run(cluster.store.clone())))
     });

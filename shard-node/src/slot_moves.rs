@@ -54,6 +54,8 @@ pub(crate) struct MoveRunner {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) reports: Arc<ScaleReports>,
     pub(crate) metrics: MoveMetrics,
+    /// See [`Settings::min_rate`].
+    pub(crate) min_rate: u64,
 }
 
 /// A driver that runs in its own task.
@@ -123,7 +125,10 @@ impl MoveRunner {
             };
         }
         report.driver = Some((id, Progress::default()));
-        let settings = Settings::for_move(&assignment);
+        let settings = Settings {
+            min_rate: self.min_rate,
+            ..Settings::for_move(&assignment)
+        };
         let task = DriverTask {
             runner: self.clone(),
             store: store.clone(),

@@ -27,7 +27,7 @@ impl Default for Settings {
         Self {
             batch_slots: 16,
             page_bytes: 2 << 20,
-            min_rate: 1 << 20,
+            min_rate: 512 << 10,
         }
     }
 }

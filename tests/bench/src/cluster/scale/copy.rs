@@ -17,7 +17,7 @@ use std::path::Path;
 use tokio::time::{Instant, sleep};
 
 const GOAL_MB_PER_SECOND: f64 = 100.0;
-/// Each replica writes a byte to its journal and later to a table. All replicas share one disk.
+/// Each replica must write a byte at least to its journal and to a table. All replicas share one disk.
 const WRITES_PER_BYTE: f64 = 2.0 * REPLICAS as f64;
 /// The disk is measured with one fdatasync per block. A block is as large as a page of a move.
 const BLOCK_BYTES: u64 = 2 << 20;
@@ -42,7 +42,11 @@ pub(super) async fn run(
     fill(&keyspace, keys, size).await?;
     // Let checkpoints and table merges finish.
     sleep(options.baseline).await;
+    let before = written_bytes(nodes);
     let scaled = moves::scale(nodes, options.request(2)).await?;
+    let written = written_bytes(nodes)
+        .zip(before)
+        .map(|(after, before)| after.saturating_sub(before) as f64 / 1e6);
     eprintln!("checking ...");
     let wrong = wrong_rows(&keyspace, keys, size).await?;
 
@@ -58,11 +62,11 @@ pub(super) async fn run(
     let limit = disk / WRITES_PER_BYTE;
     let until_copied = format!("{megabytes:.0} MB in {copied:.1} s, from the first page to the first decided batch");
     let whole = format!("all slots moved after {switched:.1} s, old keys deleted after {cleaned:.1} s");
-    let shared = format!("{REPLICAS} replicas share the disk, and each writes a byte twice");
+    let shared = format!("{REPLICAS} replicas share the disk, and each writes a byte at least twice");
     let pauses = &scaled.report.pauses;
     let others = format!("p50 {:.1} ms, max {:.1} ms", ms(pauses.p50), ms(pauses.max));
     let goal = Bar::AtLeast(GOAL_MB_PER_SECOND.min(limit.floor()));
-    let rows = vec![
+    let mut rows = vec![
         Row::new("disk", disk, "MB/s", "sequential writes, fdatasync every 2 MiB".into()),
         Row::new("limit of the disk", limit, "MB/s", shared),
         Row::new("copy", megabytes / copied, "MB/s", until_copied).bar(goal),
@@ -70,8 +74,23 @@ pub(super) async fn run(
         Row::new("slot pause, p99", ms(pauses.p99), "ms", others).bar(Bar::AtMost(50.0)),
         Row::new("wrong rows", wrong as f64, "", format!("{keys} keys of {size} bytes")).bar(Bar::AtMost(0.0)),
     ];
+    rows.extend(written.map(|written| {
+        let detail = format!("{written:.0} MB during the whole scale, {:.0} MB/s", written / cleaned);
+        Row::new("disk writes per copied byte", written / megabytes, "x", detail)
+    }));
     let is_correct = wrong == 0;
     Ok(Verdict { rows, is_correct })
+}
+
+/// The bytes that all nodes have written to the disk. `None` if the system does not report them.
+fn written_bytes(processes: &Processes) -> Option<u64> {
+    let of_process = |id: u32| {
+        let counters = std::fs::read_to_string(format!("/proc/{id}/io")).ok()?;
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
+    };
+    processes.nodes.iter().map(|node| of_process(node.server.pid())).sum()
 }
 
 /// Returns the value of a key. Its bytes are pseudorandom, so that compression cannot reduce the work.
