@@ -210,6 +210,21 @@ impl Effects {
             Observation::MajorityChanged { group, .. } => {
                 tracing::info!(%group, keyspace, "a majority of the voters is reachable again");
             }
+            Observation::DataDiscarded { group } => {
+                tracing::warn!(
+                    %group,
+                    keyspace,
+                    "discarded this replica's outdated data; writes that no other replica has are lost"
+                );
+            }
+            Observation::TimelineBegun { group } => {
+                tracing::error!(
+                    %group,
+                    keyspace,
+                    "all members may have lost writes; the group continues with the remaining data; \
+                     check the data and restore a backup if needed"
+                );
+            }
             Observation::CertificateOpened { .. }
             | Observation::DivergenceRecorded { .. }
             | Observation::Rebuilding { .. }
@@ -242,6 +257,8 @@ fn group_of(observation: &Observation) -> GroupId {
         | O::SnapshotInstalled { group, .. }
         | O::Rebuilding { group, .. }
         | O::NewData { group, .. }
+        | O::DataDiscarded { group }
+        | O::TimelineBegun { group }
         | O::ReplicaAdded { group }
         | O::ReplicaRemoved { group }
         | O::LockWaited { group, .. }

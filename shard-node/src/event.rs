@@ -312,6 +312,16 @@ pub enum Observation {
         /// The reason.
         reason: &'static str,
     },
+    /// A leaderless replica discarded its data, because its group has continued without that data.
+    DataDiscarded {
+        /// The group.
+        group: GroupId,
+    },
+    /// All members of a leaderless group had new data ids. The group continues with the data that they have left.
+    TimelineBegun {
+        /// The group.
+        group: GroupId,
+    },
     /// The cluster map placed a replica on this node.
     ReplicaAdded {
         /// The group.

@@ -52,7 +52,8 @@ pub struct GroupConfiguration {
     /// and `paxos`, the primary assigns it (see [`ConfigVersion::first_of`]). Versions never decrease, even if the mode
     /// changes (see [`GroupConfiguration::stored_in`]).
     pub version: ConfigVersion,
-    /// The epoch of `primary`.
+    /// The epoch of `primary`. In `leaderless`, it is 0 until all members have lost their data, and then names the
+    /// group's timeline.
     pub epoch: Epoch,
     /// The replica that orders writes. `None` before the first start of the group, and in `leaderless`.
     pub primary: Option<NodeId>,

@@ -163,6 +163,25 @@ groups:
           runbook_url: docs/runbooks/garbage-collection-blocked.md
 
       # The scrub runs once a day, so the alert lasts for a day. A first sample above 0 also fires it.
+      - alert: FulcrumWriteQuorumLost
+        expr: max by (cluster, keyspace, group) (fulcrum_shard_node_leaderless_accepts_writes) == 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "no replica of group {{ $labels.group }} of {{ $labels.keyspace }} reaches the write quorum: the group rejects writes"
+          runbook_url: docs/runbooks/write-quorum-lost.md
+
+      - alert: FulcrumAllMembersLostData
+        expr: >-
+          sum by (cluster, keyspace) (
+            increase(fulcrum_shard_node_timelines_total[15m]) > 0
+            or (fulcrum_shard_node_timelines_total > 0 unless fulcrum_shard_node_timelines_total offset 15m)
+          )
+        labels: { severity: page }
+        annotations:
+          summary: "all members of a group of {{ $labels.keyspace }} may have lost acknowledged writes"
+          runbook_url: docs/runbooks/all-members-lost-data.md
+
       - alert: FulcrumScrubDifferences
         expr: >-
           sum by (cluster, keyspace) (

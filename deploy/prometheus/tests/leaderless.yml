@@ -87,3 +87,38 @@ tests:
             exp_annotations:
               summary: n3 has blocked the garbage collection of carts for 1h 10m 0s
               runbook_url: docs/runbooks/garbage-collection-blocked.md
+
+  - name: fires only if no replica of a group accepts writes
+    interval: 15s
+    input_series:
+      - series: fulcrum_shard_node_leaderless_accepts_writes{cluster="c",instance="n1",keyspace="carts",group="g1"}
+        values: "1x3 0x40"
+      - series: fulcrum_shard_node_leaderless_accepts_writes{cluster="c",instance="n2",keyspace="carts",group="g1"}
+        values: "1x19 0x24"
+    alert_rule_test:
+      - { eval_time: 4m, alertname: FulcrumWriteQuorumLost }
+      - eval_time: 8m
+        alertname: FulcrumWriteQuorumLost
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, keyspace: carts, group: g1 }
+            exp_annotations:
+              summary: "no replica of group g1 of carts reaches the write quorum: the group rejects writes"
+              runbook_url: docs/runbooks/write-quorum-lost.md
+
+  - name: fires for 15 minutes if a new process has begun a timeline before its first scrape
+    interval: 1m
+    input_series:
+      - series: fulcrum_shard_node_timelines_total{cluster="c",instance="n1",keyspace="carts"}
+        values: "_x5 1x30"
+      - series: fulcrum_shard_node_timelines_total{cluster="c",instance="n2",keyspace="carts"}
+        values: "0x35"
+    alert_rule_test:
+      - { eval_time: 3m, alertname: FulcrumAllMembersLostData }
+      - eval_time: 10m
+        alertname: FulcrumAllMembersLostData
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: c, keyspace: carts }
+            exp_annotations:
+              summary: "all members of a group of carts may have lost acknowledged writes"
+              runbook_url: docs/runbooks/all-members-lost-data.md
+      - { eval_time: 25m, alertname: FulcrumAllMembersLostData }

@@ -195,8 +195,7 @@ impl LeaderlessService {
             } else {
                 now
             };
-            let (elapsed, level) = (now.since(evaluated), answered.receipt.achieved);
-            let added = elapsed + elapsed * self.options.drift_ppm / 1_000_000;
+            let (added, level) = (self.options.with_drift(now.since(evaluated)), answered.receipt.achieved);
             let bound = answered.receipt.staleness.map(|bound| bound + added);
             answered.receipt.staleness = bound;
             let result = match level {

@@ -12,7 +12,7 @@ use crate::log::{ReplicaFault, durability};
 use crate::node::NodeContext;
 use fulcrum_replication::leaderless::{Input, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
-use fulcrum_types::{DataId, GroupConfiguration, Member, Mono, Now};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, Mono, Now};
 
 /// What a replica knows about its membership.
 pub(super) struct Membership {
@@ -90,13 +90,42 @@ impl LeaderlessService {
     pub(super) fn admit_self(&mut self, node: &mut NodeContext) {
         let me = Member::new(node.io.node, self.membership.data);
         let known = &self.membership.configuration;
-        if self.membership.attempt.is_some() || known.has_member(me) || !known.replicas.contains(&me.node) {
+        if known.has_member(me) {
             return;
         }
         let mut proposal = known.clone();
         proposal.in_sync.retain(|member| member.node != me.node);
         proposal.in_sync.push(me);
         proposal.in_sync.sort_unstable();
+        self.propose(node, proposal);
+    }
+
+    /// Starts to replace all members of the configuration `version`, after they have lost their data.
+    pub(super) fn begin_timeline(
+        &mut self,
+        node: &mut NodeContext,
+        version: ConfigVersion,
+        epoch: Epoch,
+        in_sync: Vec<Member>,
+    ) {
+        let known = self.membership.configuration.clone();
+        if known.version == version {
+            self.propose(
+                node,
+                GroupConfiguration {
+                    epoch,
+                    in_sync,
+                    ..known
+                },
+            );
+        }
+    }
+
+    fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
+        let known = &self.membership.configuration;
+        if self.membership.attempt.is_some() || !known.replicas.contains(&node.io.node) {
+            return;
+        }
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
         let attempt = CasId(node.own_proposal().0);
         node.io.out.push(Output::CompareAndSwap {
@@ -121,6 +150,9 @@ impl LeaderlessService {
             CasOutcome::Won(configuration) => {
                 let (group, admitted) = (self.id, node.io.node);
                 node.observe(Observation::Admitted { group, node: admitted });
+                if configuration.epoch > self.membership.configuration.epoch {
+                    node.observe(Observation::TimelineBegun { group });
+                }
                 self.adopt(node, now, configuration)
             }
             CasOutcome::Lost(configuration) => self.adopt(node, now, configuration),
@@ -148,7 +180,10 @@ impl LeaderlessService {
         membership.handing_over_since = (is_removed && reaches_members).then_some(since);
         // The members stop fetching the writes of a removed replica after `hand_over_within` without progress.
         let is_refused = now.since(since) > 2 * self.options.hand_over_within;
-        membership.has_handed_over = is_removed && (status.handed_over || is_refused);
+        let is_done = is_removed && (status.handed_over || is_refused);
+        if !std::mem::replace(&mut membership.has_handed_over, is_done) && is_done && !status.handed_over {
+            node.observe(Observation::DataDiscarded { group: self.id });
+        }
     }
 
     /// Whether the replica was removed and has no write that it can still pass to the group.

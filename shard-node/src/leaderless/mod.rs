@@ -17,18 +17,18 @@ mod records;
 mod status;
 
 use crate::bugs::Bug;
-use crate::event::{Output, RequestId};
+use crate::event::{Observation, Output, RequestId};
 use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
 use crate::node::NodeContext;
-use crate::storage::{BatchId, GroupStore, OpenedGroup};
+use crate::storage::{BatchId, Durability, GroupStore, OpenedGroup};
 use admission::PendingRequest;
 use foldhash::fast::RandomState;
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
 use fulcrum_replication::ordered::Body;
 use fulcrum_replication::{Header, Message};
-use fulcrum_types::{Answered, ConfigVersion, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
+use fulcrum_types::{Answered, ConfigVersion, DataId, GroupId, Mono, NodeId, Now, RequestError, SlotSet, WriteId};
 use membership::Membership;
 use moves::Moves;
 use records::Records;
@@ -60,6 +60,8 @@ pub(crate) struct LeaderlessService {
     evaluated_reads: Vec<(RequestId, Mono, Answered)>,
     /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
     writes: VecDeque<(WriteId, BatchId)>,
+    /// The core's timeline at its last disk write.
+    synced_timeline: DataId,
     /// Reused buffer for the effects of one step.
     effects: Vec<Effect>,
     hot_slots: HotSlots,
@@ -101,6 +103,7 @@ impl LeaderlessService {
             requests: HashMap::default(),
             evaluated_reads: Vec::new(),
             writes: VecDeque::new(),
+            synced_timeline: DataId::ZERO,
             effects: Vec::new(),
             hot_slots: HotSlots::default(),
             reported: None,
@@ -237,6 +240,12 @@ impl LeaderlessService {
                 Effect::Persist(write) => self.persist(node, now, write)?,
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
                 Effect::Admit => self.admit_self(node),
+                Effect::BeginTimeline {
+                    version,
+                    epoch,
+                    in_sync,
+                } => self.begin_timeline(node, version, epoch, in_sync),
+                Effect::Discarded => node.observe(Observation::DataDiscarded { group: self.id }),
             }
         }
         self.effects = effects;
@@ -256,6 +265,9 @@ impl LeaderlessService {
     fn persist(&mut self, node: &mut NodeContext, now: Now, write: WriteId) -> Result<(), ReplicaFault> {
         // The store defers state, because a log can rebuild it. This group has no log.
         node.io.store.anchor(self.id);
+        if std::mem::replace(&mut self.synced_timeline, self.core.timeline()) != self.synced_timeline {
+            node.io.store.require(Durability::Synced);
+        }
         let batch = node.io.store.require(durability(self.keyspace.options.fsync));
         if node.io.bugs.has(Bug::SendBeforePersisted) {
             return self.step(node, now, Input::Persisted(write));

@@ -15,7 +15,9 @@ pub(super) struct LeaderlessMetrics {
     read_repairs: IntCounterVec,
     repair_bytes: IntCounterVec,
     scrub_differences: IntCounterVec,
+    timelines: IntCounterVec,
     ready: IntGaugeVec,
+    accepts_writes: IntGaugeVec,
     keys_with_siblings: IntGaugeVec,
     indexed: IntGaugeVec,
     backlog: IntGaugeVec,
@@ -53,6 +55,16 @@ impl LeaderlessMetrics {
                 "Objects that a scrub found to be wrong. Any value above 0 means a bug or a bad disk.",
                 by_keyspace,
             )?,
+            timelines: make.counter(
+                "timelines_total",
+                "Times that this node found that all members of a leaderless group may have lost data.",
+                by_keyspace,
+            )?,
+            accepts_writes: make.gauge(
+                "leaderless_accepts_writes",
+                "1 while the leaderless replica on this node is ready and reaches the write quorum.",
+                by_group,
+            )?,
             ready: make.gauge(
                 "leaderless_ready",
                 "1 while the leaderless replica on this node counts for quorums, 0 while it takes over the data.",
@@ -88,6 +100,7 @@ impl LeaderlessMetrics {
         let histogram = self.siblings.with_label_values(&[keyspace]);
         match observation {
             Observation::SiblingsRead { siblings, .. } => histogram.observe(*siblings as f64),
+            Observation::TimelineBegun { .. } => count(&self.timelines, &1),
             Observation::LeaderlessCounts {
                 dropped_writes,
                 read_repairs,
@@ -95,6 +108,7 @@ impl LeaderlessMetrics {
                 scrub_differences,
                 ..
             } => {
+                count(&self.timelines, &0);
                 count(&self.dropped_writes, dropped_writes);
                 count(&self.read_repairs, read_repairs);
                 count(&self.repair_bytes, repair_bytes);
@@ -106,7 +120,13 @@ impl LeaderlessMetrics {
 
     /// Replaces the gauges of all replicas.
     pub(super) fn set(&self, statuses: &[GroupStatus]) {
-        let gauges = [&self.ready, &self.keys_with_siblings, &self.indexed, &self.backlog];
+        let gauges = [
+            &self.ready,
+            &self.accepts_writes,
+            &self.keys_with_siblings,
+            &self.indexed,
+            &self.backlog,
+        ];
         gauges.into_iter().for_each(IntGaugeVec::reset);
         self.blocked.reset();
         for replica in statuses {
@@ -114,6 +134,7 @@ impl LeaderlessMetrics {
             let labels = [replica.name.as_str(), &replica.group.0.to_string()];
             let set = |series: &IntGaugeVec, value| series.with_label_values(&labels).set(gauge(value));
             set(&self.ready, u64::from(status.ready));
+            set(&self.accepts_writes, u64::from(status.accepts_writes));
             set(&self.keys_with_siblings, status.totals.keys_with_siblings);
             set(&self.indexed, status.indexed);
             for peer in &status.peers {

@@ -426,7 +426,7 @@ impl NodeMetrics {
             }
             Observation::SnapshotStarted { .. } => self.snapshots.with_label_values(&[keyspace, "sent"]).inc(),
             Observation::SnapshotInstalled { .. } => self.snapshots.with_label_values(&[keyspace, "installed"]).inc(),
-            Observation::Rebuilding { .. } => count(&self.rebuilds, 1),
+            Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds, 1),
             Observation::Applied { entries, .. } => count(&self.applied, *entries),
             Observation::LockWaited { took, timed_out, .. } => {
                 let outcome = if *timed_out { "refused" } else { "tried_again" };
@@ -445,7 +445,9 @@ impl NodeMetrics {
                 self.in_doubt_time.with_label_values(labels).observe(took.as_secs_f64());
             }
             Observation::InvalidAbort { .. } => count(&self.invalid_aborts, 1),
-            Observation::SiblingsRead { .. } | Observation::LeaderlessCounts { .. } => {
+            Observation::SiblingsRead { .. }
+            | Observation::LeaderlessCounts { .. }
+            | Observation::TimelineBegun { .. } => {
                 self.leaderless.observe(keyspace, observation);
             }
             Observation::SnapshotEnded { .. }
@@ -615,6 +617,7 @@ mod tests {
                 data: 1.into(),
                 version: ConfigVersion(1),
                 ready: true,
+                accepts_writes: true,
                 handed_over: false,
                 staleness: None,
                 actors: 1,
@@ -635,6 +638,7 @@ mod tests {
         assert!(has(
             "garbage_collection_blocked_seconds{keyspace=\"users\",peer=\"n2\"} 4"
         ));
+        assert!(has("leaderless_accepts_writes{"), "{text}");
         assert!(!has("epoch") && !has("group_ready") && !has("in_sync_replicas"));
     }
 

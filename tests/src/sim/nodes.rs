@@ -352,6 +352,11 @@ impl World {
             }
             Observation::Rebuilding { .. } => "replica rebuilt",
             Observation::NewData { .. } => "new data id",
+            Observation::DataDiscarded { group } => {
+                self.note_discarded(*group, node);
+                "data discarded"
+            }
+            Observation::TimelineBegun { .. } => "new timeline",
             Observation::LockWaited { timed_out: true, .. } => "lock timeout",
             Observation::LockWaited { timed_out: false, .. } => "lock wait",
             Observation::TransactionResolved { on_its_own: true, .. } => "in-doubt transaction resolved by its group",

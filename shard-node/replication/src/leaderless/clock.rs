@@ -110,6 +110,17 @@ impl Clock {
         lengths.fold(0, u64::saturating_add)
     }
 
+    /// Number of listed writes that `floor` does not cover.
+    pub(super) fn above(&self, floor: &VersionVector) -> u64 {
+        let lengths = self.actors.iter().flat_map(|(actor, ranges)| {
+            let covered = floor.get(*actor);
+            ranges
+                .iter()
+                .map(move |(first, last)| last.saturating_sub(covered.max(first - 1)))
+        });
+        lengths.fold(0, u64::saturating_add)
+    }
+
     pub(super) fn actors(&self) -> impl ExactSizeIterator<Item = DataId> + '_ {
         self.actors.keys().copied()
     }

@@ -14,7 +14,7 @@
 //! A replica that has missed these steps may hold such lost writes. It discards its data and copies it again.
 
 use super::codec::{RANDOM_BITS, mix};
-use super::contract::{Fault, Table};
+use super::contract::{Effect, Fault, Table};
 use super::core::{Core, Step};
 use super::counter;
 use super::message::{Header, Objects, Report};
@@ -22,11 +22,13 @@ use super::object::{Content, Object, Tombstone, Version};
 use super::peers::Peer;
 use super::records::{DOT_BYTES, Sender, TIMED, UNLISTED, after_dot, dot_key, dot_of, timed_key};
 use bytes::Bytes;
-use fulcrum_types::{Conflicts, DataId, Dot, Mono, VersionVector};
+use fulcrum_types::{Conflicts, DataId, Dot, Mono, NodeId, VersionVector};
 
 /// An era is at least the wall clock in seconds, up to this limit. An old copy of a disk then still begins a newer era
 /// than the group has retired. The limit leaves as many eras for counting up.
 const MAX_WALL_ERA: u64 = 1 << 31;
+/// A context or a session token can make the era jump at most this far ahead of the wall clock, in milliseconds.
+const MAX_JUMP_MS: u64 = 24 * 3600 * 1000;
 /// Maximum size of the records that one step reads for garbage collection.
 const CHORE_BYTES: usize = 4 * 1024 * 1024;
 
@@ -46,11 +48,11 @@ impl Core {
     pub(super) const CHORES_PER_FLUSH: usize = 128;
 
     pub(super) fn begin_era(&mut self, wall_ms: u64) {
-        let next = ((self.state.era.0 >> RANDOM_BITS) + 1).max((wall_ms / 1000).min(MAX_WALL_ERA));
-        self.enter_era(DataId(next << RANDOM_BITS));
+        let last = self.state.era.max(self.state.awaited);
+        self.enter_era(DataId(last.0.saturating_add(1 << RANDOM_BITS)).max(wall_era(wall_ms)));
     }
 
-    fn enter_era(&mut self, era: DataId) {
+    pub(super) fn enter_era(&mut self, era: DataId) {
         let random = mix(self.incarnation, era.0) >> (u64::BITS - RANDOM_BITS);
         let actor = DataId(
             era.0
@@ -61,20 +63,19 @@ impl Core {
                 },
         );
         self.last_dot = Dot { actor, counter: 0 };
-        (self.state.era, self.awaits_retirement) = (era, false);
+        self.state.era = era;
         self.disk.dirty = true;
     }
 
-    /// Asks for a new era if garbage waits for a dot that only retirement may ever cover. A client's context can name a
-    /// write that was lost together with its actor.
-    pub(super) fn note_awaited(&mut self, object: &Object, dot: Dot) {
-        let is_present = object.version(dot).is_some_and(Version::is_seen);
-        self.awaits_retirement |= !is_present && self.is_unknown_in_era(dot.actor);
-    }
-
-    /// Whether an actor belongs to the current era, and the replica has none of its writes.
-    pub(super) fn is_unknown_in_era(&self, actor: DataId) -> bool {
-        era_of(actor) == self.state.era && !self.state.clock.actors().any(|known| known == actor)
+    /// Asks for a new era if the replica has no write of an actor, and the current era will not retire that actor. A
+    /// context or a session token can name an actor that was lost with all its writes.
+    pub(super) fn await_retirement(&mut self, actor: DataId, wall_ms: u64) {
+        let (era, latest) = (era_of(actor), wall_era(wall_ms.saturating_add(MAX_JUMP_MS)));
+        let is_pending = (self.state.era..=latest.max(self.state.era)).contains(&era);
+        if is_pending && era > self.state.awaited && !self.state.clock.actors().any(|known| known == actor) {
+            self.state.awaited = era;
+            self.disk.dirty = true;
+        }
     }
 
     /// Continues with the last actor of the previous incarnation.
@@ -91,22 +92,21 @@ impl Core {
         self.last_dot = last.unwrap_or(self.last_dot);
     }
 
-    pub(super) fn follow_eras(&mut self, step: &mut Step<'_>, header: &Header) -> Result<(), Fault> {
+    pub(super) fn follow_eras(&mut self, step: &mut Step<'_>, header: &Header) {
         if self.is_removed() {
-            return Ok(());
+            return;
         }
         if header.era > self.state.era {
             self.enter_era(header.era);
         }
         if header.forgotten > self.state.clean() {
-            return self.discard(step, header.forgotten);
+            self.discard(step, header.forgotten);
         }
-        Ok(())
     }
 
     /// A report must list all writes of the actors that it calls sealed.
     pub(super) fn reported_seal(&self) -> DataId {
-        match self.state.has_unlisted {
+        match self.state.has_unlisted || self.has_partial_copy() {
             true => self.state.clock.retired,
             false => self.state.sealed,
         }
@@ -160,9 +160,9 @@ impl Core {
 
     /// Raises the floor and takes the steps of retirement, as far as the covered reports allow.
     pub(super) fn raise_floor(&mut self, now: Mono) {
-        if self.others.is_empty() && !self.state.ready {
-            // The configuration may be outdated or come from an old disk. Replicas that were added since then would
-            // discard their data if this one retired actors alone.
+        if self.state.membership.in_sync.is_empty() || (self.others.is_empty() && !self.state.ready) {
+            // The configuration may be outdated. Replicas that were added since then would discard their data if the
+            // others retired actors without them.
             return;
         }
         let covered = |node| self.peers.get(node)?.covered.as_ref();
@@ -177,6 +177,8 @@ impl Core {
         });
         let retired = match planted!(self, RetireEarly) {
             true => self.state.era,
+            // The covered reports can all be from times when their senders had lost their data.
+            false if !self.state.ready => DataId::ZERO,
             false => lowest(self.reported_seal(), |report| report.sealed),
         };
         let bases: Vec<VersionVector> = reports.iter().map(|report| report.clock.base()).collect();
@@ -190,7 +192,7 @@ impl Core {
         }
         let floor: VersionVector = self.state.clock.base().iter().map(common).collect();
         let is_used = |actor| actor == self.last_dot.actor || reports.iter().any(|report| report.actor == actor);
-        let wants_era = self.awaits_retirement || !self.state.clock.actors().all(is_used);
+        let wants_era = self.state.awaited >= self.state.era || !self.state.clock.actors().all(is_used);
         if wants_era && self.state.clock.forgotten == self.state.era {
             self.begin_era(0);
         }
@@ -225,12 +227,37 @@ impl Core {
         oldest.is_some_and(|(actor, _)| actor < report.clock.retired)
     }
 
-    /// Starts to discard all data, because the group has retired the actors below `era` without this replica.
+    /// Whether this replica is not a member, and has forgotten actors that a ready member has not retired. The members
+    /// then ignore its messages, so it must discard its data to be admitted.
+    pub(super) fn is_ahead_of_members(&self, from: NodeId, report: &Report) -> bool {
+        let is_ahead = self.state.clock.forgotten > report.clock.retired;
+        is_ahead && self.counts_for_reads(from, report.responder) && !self.is_in_sync(self.options.node)
+    }
+
+    /// A replica that has discarded its data accepts objects only from peers that have retired the same actors. This
+    /// method ends that rule if all members have lost the retirement, because the replica could otherwise never join.
+    pub(super) fn revoke_lost_retirement(&mut self) {
+        let discarded = self.state.discarded;
+        let lacks_it = |node: &NodeId| {
+            let report = self.peers.get(node).and_then(Peer::latest);
+            report.is_some_and(|report| report.clock.retired < discarded)
+        };
+        let mut members = self.others.iter().filter(|node| self.is_in_sync(**node));
+        if discarded > self.state.clock.retired && members.all(lacks_it) {
+            self.state.discarded = DataId::ZERO;
+            self.disk.dirty = true;
+        }
+    }
+
+    /// Starts to discard all data. `era` is 0, or the group has retired the actors below it without this replica.
     ///
     /// The replica may hold a write that the group has given up. The contexts of its objects would still remove the
     /// values which that write has replaced, and nothing tells those effects from the effects of other writes.
-    pub(super) fn discard(&mut self, step: &mut Step<'_>, era: DataId) -> Result<(), Fault> {
+    pub(super) fn discard(&mut self, step: &mut Step<'_>, era: DataId) {
         let now = step.now.mono;
+        if self.state.totals.bytes > 0 {
+            step.effects.push(Effect::Discarded);
+        }
         self.close_batch(now);
         self.abandon_writes(step, Mono(u64::MAX));
         self.start_joining(now);
@@ -238,12 +265,16 @@ impl Core {
             self.begin_era(0);
         }
         let state = &mut self.state;
-        (state.clock, state.floor, state.swept) = Default::default();
+        (state.clock, state.floor, state.swept, state.copying) = Default::default();
         (state.discarding, state.discarded, state.sealed) = (true, era, era);
+        (state.totals, state.has_unlisted) = Default::default();
         self.disk.forget_bases();
         (self.transfer, self.scrub, self.discard_from) = (None, None, Bytes::new());
         self.peers.values_mut().for_each(Peer::forget_reports);
-        self.discard_page(step)
+        self.unindexed.clear();
+        // These bodies describe the discarded data, but would leave with a header that describes the new state.
+        self.disk.held.clear();
+        self.peers.values_mut().for_each(Peer::drop_mail);
     }
 
     pub(super) fn discard_page(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
@@ -257,7 +288,6 @@ impl Core {
             .iter()
             .for_each(|(key, _)| step.store.set(Table::Objects, key, None));
         self.state.discarding = next.is_some() || more_tasks.is_some();
-        (self.state.totals, self.state.has_unlisted) = Default::default();
         self.discard_from = next.unwrap_or_default();
         (self.disk.dirty, self.last_round) = (true, None);
         Ok(())
@@ -426,12 +456,16 @@ impl Core {
     }
 }
 
+fn wall_era(wall_ms: u64) -> DataId {
+    DataId((wall_ms / 1000).min(MAX_WALL_ERA) << RANDOM_BITS)
+}
+
 fn era_of(actor: DataId) -> DataId {
     DataId(actor.0 >> RANDOM_BITS << RANDOM_BITS)
 }
 
 /// A dot that a vector covers exactly if it has retired the actors below `era`.
-fn last_dot_below(era: DataId) -> Dot {
+pub(super) fn last_dot_below(era: DataId) -> Dot {
     Dot {
         actor: era.prev(),
         counter: u64::MAX,

@@ -3,7 +3,7 @@
 use super::codec::{Decoder, Encode, mix_bytes};
 use super::object::{Object, Version};
 use bytes::Bytes;
-use fulcrum_types::{Dot, GroupId, MAX_SIBLINGS, VersionVector};
+use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector};
 
 /// The first byte of a context.
 const FORMAT: u64 = 1;
@@ -20,6 +20,8 @@ pub(super) struct Context {
     pub except: Vec<Dot>,
     /// The requests that wrote the values. A retry can have stored a second copy of a value under another dot.
     pub requests: Vec<u64>,
+    /// The timeline of the group. The encoding omits the first one.
+    pub timeline: DataId,
 }
 
 impl Context {
@@ -53,6 +55,14 @@ impl Context {
         self.seen.covers(dot) && !self.except.contains(&dot)
     }
 
+    /// Removes the actors from `era` on.
+    pub(super) fn limit_to(&mut self, era: DataId) {
+        let retired = self.seen.retired_below().min(era);
+        self.seen.retain(|dot| dot.actor < era);
+        self.seen.retire_below(retired);
+        self.except.retain(|dot| dot.actor < era);
+    }
+
     /// An object in which everything that the client has seen is replaced.
     pub(super) fn to_object(&self) -> Object {
         Object {
@@ -70,6 +80,9 @@ impl Context {
         out.vector(&self.seen);
         out.dots(&self.except);
         out.list(&self.requests, |out, request| out.fixed(*request));
+        if self.timeline > DataId::ZERO {
+            out.era(self.timeline);
+        }
         out.extend(checksum(key, &out));
         out.into()
     }
@@ -91,6 +104,7 @@ impl Context {
                 seen: from.vector()?,
                 except: from.dots()?,
                 requests: from.list(Decoder::fixed)?,
+                timeline: if from.is_done() { DataId::ZERO } else { from.era()? },
             })
         })?;
         let is_covered = |dot: &Dot| context.seen.covers(*dot);
@@ -108,6 +122,16 @@ pub fn context_entries(context: &[u8]) -> Option<usize> {
     if context.is_empty() {
         return Some(0);
     }
+    Some(read_unchecked(context)?.seen.actors().count())
+}
+
+/// Whether a client's context names a sibling that its response did not return.
+#[must_use]
+pub fn context_lacks_sibling(context: &[u8]) -> bool {
+    read_unchecked(context).is_some_and(|context| !context.except.is_empty())
+}
+
+fn read_unchecked(context: &[u8]) -> Option<Context> {
     let (content, _) = context.split_last_chunk::<CHECKSUM_BYTES>()?;
-    Some(Context::read(&Bytes::copy_from_slice(content))?.seen.actors().count())
+    Context::read(&Bytes::copy_from_slice(content))
 }

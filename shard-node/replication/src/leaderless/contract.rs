@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, ConfigVersion, Conflicts, DataId, GroupConfiguration, GroupId, Level, Mono, NodeId, QuorumReceipt,
-    ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
+    Answer, ConfigVersion, Conflicts, DataId, Epoch, GroupConfiguration, GroupId, Level, Member, Mono, NodeId,
+    QuorumReceipt, ReadRequest, RequestError, Slot, StalenessBasis, WriteId, WriteRequest,
 };
 use std::fmt;
 use std::time::Duration;
@@ -67,6 +67,12 @@ impl Options {
             page_bytes: 256 * 1024,
             waiting_max: 10_000,
         }
+    }
+
+    /// The longest time that can pass on any clock while `elapsed` passes on this replica's clock.
+    #[must_use]
+    pub fn with_drift(&self, elapsed: Duration) -> Duration {
+        elapsed + elapsed * self.drift_ppm / 1_000_000
     }
 }
 
@@ -212,6 +218,18 @@ pub enum Effect {
     /// Lists this replica with its data id in `in_sync`, in place of any other entry of its node. The runner does that
     /// by compare-and-swap, if `replicas` contains the node. The core repeats the effect until it sees the result.
     Admit,
+    /// Replaces `in_sync` and the epoch by compare-and-swap, because all members have lost their data. The core repeats
+    /// the effect until it sees a newer configuration.
+    BeginTimeline {
+        /// The configuration to change.
+        version: ConfigVersion,
+        /// Names the new timeline.
+        epoch: Epoch,
+        /// The members with their new data ids, and this replica. Sorted.
+        in_sync: Vec<Member>,
+    },
+    /// The replica has discarded its data, because the group has continued without that data. The runner reports it.
+    Discarded,
 }
 
 /// A response, with the facts for its receipt.
@@ -287,6 +305,8 @@ pub struct Status {
     pub version: ConfigVersion,
     /// Whether the replica has taken over the data and counts for quorums.
     pub ready: bool,
+    /// Whether the replica is ready and reaches enough members for a write.
+    pub accepts_writes: bool,
     /// Whether the replica was removed, and the remaining replicas have all its writes.
     pub handed_over: bool,
     /// The staleness bound that the replica can prove without a message.

@@ -59,6 +59,29 @@ impl Core {
         copy.floor.as_ref().filter(|_| key < &copy.next[..])
     }
 
+    /// Whether the store can hold a part of a full copy. The clock does not list those writes.
+    pub(super) fn has_partial_copy(&self) -> bool {
+        !self.state.copying.is_empty() && !self.state.clock.base().covers_all(&self.state.copying)
+    }
+
+    /// Returns whether the replica has no partial copy. Call it once the replica has the writes of the members.
+    ///
+    /// If even the members lack the rest of a copy, its source has lost its data. Repair cannot spread the copied part,
+    /// because no clock lists it. The replica therefore adds an unused dot to its floor, so that its peers copy all its
+    /// objects.
+    pub(super) fn settle_copies(&mut self, now: Mono) -> bool {
+        if self.has_partial_copy() {
+            if self.copy_floor().is_some() || self.state.has_unlisted {
+                return false;
+            }
+            self.begin_era(0);
+            let unused = self.next_dot();
+            self.take_floor(now, &VersionVector::from_iter([unused]));
+        }
+        self.state.copying = VersionVector::new();
+        true
+    }
+
     pub(super) fn start_copy(&mut self, now: Mono, from: NodeId) {
         // The peer's floor proves that this replica has lost writes, or that the group has continued without it.
         self.start_joining(now);
@@ -153,6 +176,7 @@ impl Core {
             return Ok(());
         };
         let (entries, next) = Self::with_absent_keys(step, (&copy.next, &[]), page)?;
+        self.state.copying.merge(&floor);
         for entry in &entries {
             if self.merge_entry(step, &sender, entry)?.is_none() {
                 return Ok(());

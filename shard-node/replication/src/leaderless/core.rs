@@ -10,6 +10,7 @@ use super::peers::Peer;
 use super::reads::PendingRead;
 use super::records::{STATE_KEY, State};
 use super::scrub::Scrub;
+use super::timeline::timeline_of;
 use super::writes::Writes;
 use bytes::Bytes;
 use fulcrum_types::{Dot, Mono, NodeId, Now, VersionVector, WriteId};
@@ -79,8 +80,6 @@ pub struct Core {
     pub(super) scrub: Option<Scrub>,
     /// The next key to remove while the replica discards its data.
     pub(super) discard_from: Bytes,
-    /// Some garbage can be removed only when the actors of the current era are retired.
-    pub(super) awaits_retirement: bool,
     /// No timed task is due before this wall clock reading.
     pub(super) next_task_ms: u64,
     pub(super) counts: Counts,
@@ -120,7 +119,6 @@ impl Core {
             transfer: None,
             scrub: None,
             discard_from: Bytes::new(),
-            awaits_retirement: false,
             next_task_ms: 0,
             counts: Counts::default(),
             #[cfg(feature = "planted-bugs")]
@@ -161,6 +159,7 @@ impl Core {
                     version: configuration.version,
                     replicas: configuration.replicas,
                     in_sync: configuration.in_sync,
+                    timeline: timeline_of(configuration.epoch),
                 };
                 self.configure(step, membership);
                 Ok(())
@@ -224,6 +223,7 @@ impl Core {
             data: self.state.data,
             version: self.state.membership.version,
             ready: self.state.ready,
+            accepts_writes: self.state.ready && self.reachable() >= self.write_quorum(),
             handed_over: self.has_handed_over(),
             staleness: self.fresh_at(now).map(|at| self.staleness(now, at)),
             actors: self.state.clock.actors().len(),
@@ -310,17 +310,22 @@ impl Core {
             // The probe shows the old version to the sender, which then includes its configuration.
             return Ok(());
         }
-        if header.version < self.state.membership.version && header.forgotten > self.state.clean() {
-            // The message may predate a loss of all disks, so it must not make this replica discard newer writes. A
-            // running sender learns the configuration from the next probe.
+        if !self.share_timeline(step, from, header.timelines) {
             return Ok(());
         }
-        self.follow_eras(step, &header)?;
+        // Only a member may make this replica discard its data. A takeover would not wait to copy from another sender.
+        let is_current_member = header.version == self.state.membership.version && self.is_in_sync(from);
+        let is_trusted = is_current_member || header.forgotten <= self.state.clean();
+        if is_trusted {
+            self.follow_eras(step, &header);
+        }
         while !decoder.is_done() && !self.state.discarding {
-            let Some(body) = Body::read(&mut decoder) else {
-                break;
-            };
-            self.receive_body(step, from, &header, body)?;
+            match Body::read(&mut decoder) {
+                Some(body) if is_trusted => self.receive_body(step, from, &header, body)?,
+                Some(Body::Probe(probe)) => self.on_probe(step, from, probe),
+                Some(_) => {}
+                None => break,
+            }
         }
         Ok(())
     }
@@ -334,7 +339,7 @@ impl Core {
             Body::Fetch(fetch) => return self.on_fetch(step, from, &fetch),
             Body::Fetched(page) => return self.on_fetched(step, from, header, &page),
             Body::Probe(probe) => self.on_probe(step, from, probe),
-            Body::Report(report) => return self.on_report(step, from, report),
+            Body::Report(report) => self.on_report(step, from, report),
             Body::Pull { id, clock } => return self.on_pull(step, from, id, &clock),
             Body::Pulled { id, objects } => return self.on_pulled(step, from, header, id, &objects),
         }

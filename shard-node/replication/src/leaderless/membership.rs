@@ -9,7 +9,6 @@
 //!    configuration, so a write that these members store later is counted under the new configuration.
 //! 4. After a removal, writes wait until the replicas that may not know about it are too few for a quorum.
 
-use super::contract::Effect;
 use super::core::{Core, Step};
 use super::message::{Membership, Report, Responder};
 use super::peers::Peer;
@@ -90,6 +89,7 @@ impl Core {
         self.state.membership = membership;
         self.disk.dirty = true;
         self.joining.write = self.disk.barrier();
+        self.follow_timeline();
         if was_removed || (was_in_sync && !self.is_in_sync(self.options.node)) {
             // The group may seal and retire actors without this replica.
             self.state.sealed = self.state.clean();
@@ -138,30 +138,35 @@ impl Core {
         let (now, membership) = (step.now.mono, &self.state.membership);
         let is_founder = self.joining.founders.as_ref() == Some(&membership.replicas);
         let needs_nothing = is_founder || planted!(self, CountNewReplica);
-        if self.is_member(self.options.node, self.state.data) {
-            let version = *self.joining.admitted_in.get_or_insert(membership.version);
-            self.state.ready = needs_nothing || self.has_taken_over(version);
+        let is_member = self.is_member(self.options.node, self.state.data);
+        self.joining.admitted_in = is_member.then(|| self.joining.admitted_in.unwrap_or(membership.version));
+        let version = self.joining.admitted_in.unwrap_or(ConfigVersion::ZERO);
+        if !(needs_nothing || self.has_taken_over(version)) || !self.settle_copies(now) {
+            return;
+        }
+        let is_stored = self.disk.persisted >= self.joining.write;
+        if is_member {
+            self.state.ready = self.activate_timeline(is_stored);
             self.disk.dirty |= self.state.ready;
             return;
         }
-        self.joining.admitted_in = None;
         let is_due = self
             .joining
             .asked
             .is_none_or(|at| now.since(at) >= self.options.retry_after);
-        let is_stored = self.disk.persisted >= self.joining.write;
-        if is_due && is_stored && (needs_nothing || self.has_taken_over(ConfigVersion::ZERO)) {
+        if is_due && is_stored {
             self.joining.asked = Some(now);
-            step.effects.push(Effect::Admit);
+            step.effects.extend(self.admission());
         }
     }
 
     /// Whether the replica has everything that enough members had when they knew the configuration `version`.
     fn has_taken_over(&self, version: ConfigVersion) -> bool {
+        let awaits_admissions = version > ConfigVersion::ZERO && !self.state.timelines.is_active();
         let (mut all, mut ready) = (true, 0);
         for (node, report) in self.member_reports() {
             let report = report.filter(|r| r.probe.sent >= self.joining.since && r.responder.version >= version);
-            all &= report.is_some();
+            all &= report.is_some_and(|report| !awaits_admissions || self.is_member(node, report.responder.data));
             ready += usize::from(report.is_some_and(|report| self.counts_for_reads(node, report.responder)));
         }
         // With W = 1, a replica that replaces a lost one cannot wait for the lost one.
@@ -170,7 +175,7 @@ impl Core {
     }
 
     /// The other members, each with the newest report whose writes this replica has.
-    fn member_reports(&self) -> impl Iterator<Item = (NodeId, Option<&Report>)> {
+    pub(super) fn member_reports(&self) -> impl Iterator<Item = (NodeId, Option<&Report>)> {
         let nodes = self.state.membership.in_sync.iter().map(|member| member.node);
         let others = nodes.filter(|node| *node != self.options.node);
         others.map(|node| (node, self.peers.get(&node).and_then(|peer| peer.covered.as_ref())))
@@ -321,7 +326,6 @@ impl Core {
 
     /// The longest time that can have passed since `at`, on any clock.
     pub(super) fn staleness(&self, now: Mono, at: Mono) -> Duration {
-        let elapsed = now.since(at);
-        elapsed + elapsed * self.options.drift_ppm / 1_000_000
+        self.options.with_drift(now.since(at))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::clock::Clock;
 use super::codec::{Decoder, Encode};
+use super::timeline::Timelines;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, DataId, Dot, Member, Mono, NodeId, VersionVector};
 
@@ -11,6 +12,8 @@ pub(super) struct Membership {
     pub version: ConfigVersion,
     pub replicas: Vec<NodeId>,
     pub in_sync: Vec<Member>,
+    /// The group's current timeline.
+    pub timeline: DataId,
 }
 
 impl Membership {
@@ -21,6 +24,7 @@ impl Membership {
             out.number(member.node.0);
             out.fixed(member.data.0);
         });
+        out.era(self.timeline);
     }
 
     pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
@@ -28,6 +32,7 @@ impl Membership {
             version: ConfigVersion(from.number()?),
             replicas: from.list(|from| from.number().map(NodeId))?,
             in_sync: from.list(|from| Some(Member::new(from.number()?, from.fixed()?)))?,
+            timeline: from.era()?,
         })
     }
 }
@@ -43,6 +48,7 @@ pub(super) struct Header {
     /// The sender holds no write of an actor below this id that the group has given up.
     pub clean: DataId,
     pub forgotten: DataId,
+    pub timelines: Timelines,
 }
 
 impl Header {
@@ -52,6 +58,7 @@ impl Header {
         [self.era, self.sealed, self.clean, self.forgotten]
             .into_iter()
             .for_each(|era| out.era(era));
+        self.timelines.write(out);
     }
 
     pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
@@ -62,6 +69,7 @@ impl Header {
             sealed: from.era()?,
             clean: from.era()?,
             forgotten: from.era()?,
+            timelines: Timelines::read(from)?,
         })
     }
 }

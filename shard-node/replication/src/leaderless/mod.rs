@@ -15,6 +15,7 @@
 //! - `core`, `peers` and `records` - the step function, outgoing messages, and the stored state.
 //! - `writes` and `reads` - requests of clients.
 //! - `membership` - which replicas count for a quorum.
+//! - `timeline` - how a group continues after all members have lost their data.
 //! - `repair`, `copy` and `scrub` - how replicas become equal.
 //! - `collect` - garbage collection, expiry and the retirement of actors.
 //! - `message` and `codec` - encodings.
@@ -41,11 +42,12 @@ mod repair;
 mod scrub;
 #[cfg(test)]
 mod tests;
+mod timeline;
 mod writes;
 
 pub use self::core::Core;
 pub use clock::Clock;
-pub use context::context_entries;
+pub use context::{context_entries, context_lacks_sibling};
 pub use contract::*;
 pub use memory::MemoryStore;
 pub use object::{Imported, Object};

@@ -54,6 +54,10 @@ impl Peer {
         !self.mail.is_empty()
     }
 
+    pub(super) fn drop_mail(&mut self) {
+        self.mail.clear();
+    }
+
     pub(super) fn needs_ticks(&self) -> bool {
         !self.is_silent && (self.unanswered_since.is_some() || !self.ahead.is_empty())
     }
@@ -134,6 +138,7 @@ impl Core {
                 sealed: state.sealed,
                 clean,
                 forgotten: state.clock.forgotten,
+                timelines: state.timelines,
             };
             for bodies in split_by_size(std::mem::take(&mut peer.mail), Bytes::len) {
                 let mut out = Vec::with_capacity(32 + bodies.iter().map(Bytes::len).sum::<usize>());

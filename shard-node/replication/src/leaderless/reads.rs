@@ -3,7 +3,7 @@
 //! A read therefore repairs the replica that serves it. The replica also sends the merged object to each peer that
 //! returned less. A response waits until its writes are durable here, so that a session never sees a write vanish.
 
-use super::context::Context;
+use super::collect::last_dot_below;
 use super::contract::{Effect, Fault, Reply, RequestId, Table};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Fetch, Header, Objects, Page};
@@ -12,7 +12,7 @@ use super::records::decode_stored;
 use super::writes::invalid;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Dot, Level, Mode, Mono, NodeId, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
+    Answer, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
     VersionVector, WriteId,
 };
 use std::time::Duration;
@@ -160,7 +160,7 @@ impl Core {
         };
         let mut skipped = 0;
         loop {
-            let required = match self.required(now, read) {
+            let required = match self.required(step.now, read) {
                 Ok(Some(required)) => required,
                 Ok(None) => return Ok(Next::Peers),
                 Err(error) if read.request.acceptable.is_empty() => return Ok(Next::Done(Err(error))),
@@ -194,7 +194,8 @@ impl Core {
     }
 
     /// The number of replicas that the read's level requires, or `None` while it must wait for more of them.
-    fn required(&mut self, now: Mono, read: &mut PendingRead) -> Result<Option<usize>, RequestError> {
+    fn required(&mut self, time: Now, read: &mut PendingRead) -> Result<Option<usize>, RequestError> {
+        let Now { mono: now, wall_ms } = time;
         // A removal can lower the quorum, so the response of a removed replica must no longer count.
         read.responders.retain(|node| self.is_in_sync(*node));
         let (level, asked) = (read.request.level, (read.request.quorum as usize).max(1));
@@ -235,9 +236,12 @@ impl Core {
         }
         if !is_proved && (is_late || self.reachable() == 1) {
             // The session may depend on an actor that was lost with all its writes. Only a new era retires that actor.
-            let is_lost = |dot: Dot| !read.bases.covers(dot) && self.is_unknown_in_era(dot.actor);
-            let needs_era = level == Level::Session && read.request.seen_clock.actors().any(is_lost);
-            self.awaits_retirement |= needs_era;
+            let seen = &read.request.seen_clock;
+            for dot in seen.actors().chain([last_dot_below(seen.retired_below())]) {
+                if level == Level::Session && !read.bases.covers(dot) {
+                    self.await_retirement(dot.actor, wall_ms);
+                }
+            }
             return Err(self.cannot_serve(now, level));
         }
         Ok(None)
@@ -380,7 +384,7 @@ impl Core {
         seen.for_each(|version| clock.observe(version.dot));
         Siblings {
             values: object.values(self.options.conflicts, wall_ms),
-            context: Context::of(self.options.group, object, &self.state.floor, |_| false).encode(key),
+            context: self.context_for(key, object, |_| false),
         }
     }
 

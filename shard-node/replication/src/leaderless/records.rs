@@ -7,6 +7,7 @@ use super::contract::{Fault, Table, Totals};
 use super::core::{Core, Step};
 use super::message::{Entry, Membership};
 use super::object::{Object, Version};
+use super::timeline::Timelines;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector};
 
@@ -34,6 +35,11 @@ pub(super) struct State {
     pub swept: VersionVector,
     /// The first actor id of the era in which the replica writes.
     pub era: DataId,
+    pub timelines: Timelines,
+    /// Garbage or a session waits until the actors of this era are retired.
+    pub awaited: DataId,
+    /// The floors of unfinished full copies. The store can hold writes below them that the clock does not list.
+    pub copying: VersionVector,
     /// The replica accepts unknown writes of actors below this id only from replicas that have sealed them too.
     pub sealed: DataId,
     /// The replica has discarded its data, because the group retired the actors below this id without it.
@@ -72,6 +78,9 @@ impl State {
         out.vector(&self.floor);
         out.vector(&self.swept);
         out.era(self.era);
+        self.timelines.write(&mut out);
+        out.era(self.awaited);
+        out.vector(&self.copying);
         out.era(self.sealed);
         out.era(self.discarded);
         out.flag(self.discarding);
@@ -94,6 +103,9 @@ impl State {
             floor: from.vector()?,
             swept: from.vector()?,
             era: from.era()?,
+            timelines: Timelines::read(from)?,
+            awaited: from.era()?,
+            copying: from.vector()?,
             sealed: from.era()?,
             discarded: from.era()?,
             discarding: from.flag()?,
@@ -245,7 +257,9 @@ impl Core {
             Garbage::None => {}
             Garbage::Now => self.schedule(step, 0, key),
             Garbage::After(dot) => {
-                self.note_awaited(object, dot);
+                if !object.version(dot).is_some_and(Version::is_seen) {
+                    self.await_retirement(dot.actor, step.now.wall_ms);
+                }
                 let task = [&dot_key(dot)[..], &[0], key].concat();
                 step.store.set(Table::Dots, &task, Some(Bytes::new()));
             }

@@ -25,7 +25,8 @@ const BYTES_PER_DOT: usize = 32;
 impl Core {
     pub(super) fn round_interval(&self) -> Duration {
         let state = &self.state;
-        let is_settled = state.departed.is_empty() && state.clock.forgotten == state.era && self.unreported() == 0;
+        let is_retired = state.clock.forgotten == state.era && state.awaited < state.era;
+        let is_settled = state.departed.is_empty() && is_retired && self.unreported() == 0;
         match (state.ready || self.is_removed(), is_settled) {
             (false, _) => self.options.retry_after,
             (true, false) => self.options.repair_every,
@@ -35,9 +36,7 @@ impl Core {
 
     /// Number of writes above the floor.
     pub(super) fn unreported(&self) -> u64 {
-        let mut floor = Clock::default();
-        floor.absorb(&self.state.floor);
-        self.state.clock.ahead_of(&floor)
+        self.state.clock.above(&self.state.floor)
     }
 
     pub(super) fn tick_repair(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
@@ -121,9 +120,9 @@ impl Core {
         self.counts.repair_bytes += self.post_when_durable(from, &Body::Report(report));
     }
 
-    pub(super) fn on_report(&mut self, step: &mut Step<'_>, from: NodeId, report: Report) -> Result<(), Fault> {
+    pub(super) fn on_report(&mut self, step: &mut Step<'_>, from: NodeId, report: Report) {
         if report.probe.incarnation != self.incarnation {
-            return Ok(());
+            return;
         }
         let peer = self.peer(from);
         peer.answered();
@@ -132,10 +131,16 @@ impl Core {
             .latest()
             .is_some_and(|latest| latest.probe.sent > report.probe.sent)
         {
-            return Ok(());
+            return;
         }
         if !self.is_removed() && self.has_given_up_writes(&report) {
-            return self.discard(step, report.clock.retired);
+            if self.is_in_sync(from) {
+                self.discard(step, report.clock.retired);
+            }
+            return;
+        }
+        if !self.is_removed() && self.is_ahead_of_members(from, &report) {
+            return self.discard(step, DataId::ZERO);
         }
         if !self.is_removed() && !self.state.has_unlisted && report.clock.retired > self.state.sealed {
             // The replica has no write of these actors that the group lacks.
@@ -145,11 +150,11 @@ impl Core {
         let ahead = &mut self.peer(from).ahead;
         ahead.truncate(REPORTS_AHEAD - 1);
         ahead.push_back(report);
+        self.revoke_lost_retirement();
         self.cover_reports(step);
         if !self.state.ready {
             self.tick_transfer(step.now.mono);
         }
-        Ok(())
     }
 
     /// Finds the reports whose writes the replica now has, and draws the conclusions.

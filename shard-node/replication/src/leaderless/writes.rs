@@ -176,12 +176,15 @@ impl Core {
         if op.context.is_empty() {
             return Ok(None);
         }
-        let context = Context::decode(&op.key, &op.context)
+        let mut context = Context::decode(&op.key, &op.context)
             .ok_or_else(|| invalid("the causal context is damaged or belongs to another key; read the key again"))?;
         if context.group != self.options.group {
             return Ok(Some(context));
         }
-        if context.seen.retired_below() > self.state.clock.retired {
+        if context.timeline < self.timeline() {
+            context.limit_to(self.timeline());
+        }
+        if context.timeline > self.timeline() || context.seen.retired_below() > self.state.clock.retired {
             // Every replica retires an actor before any context says so. This replica is outdated.
             return Err(RequestError::NotReady);
         }
@@ -191,6 +194,13 @@ impl Core {
             ));
         }
         Ok(Some(context))
+    }
+
+    /// The encoded context of a client that has seen all versions of `object` except those that `is_hidden` selects.
+    pub(super) fn context_for(&self, key: &[u8], object: &Object, is_hidden: impl Fn(&Version) -> bool) -> Bytes {
+        let mut context = Context::of(self.options.group, object, &self.state.floor, is_hidden);
+        context.timeline = self.timeline();
+        context.encode(key)
     }
 
     /// Applies one write to the local object.
@@ -227,7 +237,7 @@ impl Core {
         } else {
             let hides_others = conflicts == Conflicts::Siblings && !planted!(self, ContextCoversUnseen);
             let is_hidden = |v: &Version| hides_others && v.has_data() && !dots.contains(&v.dot) && !is_copy(v);
-            let context = Context::of(self.options.group, object, &self.state.floor, is_hidden).encode(key);
+            let context = self.context_for(key, object, is_hidden);
             WriteOutcome::Stored { context, siblings }
         };
         self.replicate(key, dots, loaded.record);
@@ -344,7 +354,7 @@ impl Core {
         dot
     }
 
-    fn next_dot(&mut self) -> Dot {
+    pub(super) fn next_dot(&mut self) -> Dot {
         self.last_dot.counter += 1;
         self.last_dot
     }

@@ -2,5 +2,7 @@
 
 mod ledger;
 mod scenarios;
+mod script;
 mod simulation;
+mod timelines;
 mod world;

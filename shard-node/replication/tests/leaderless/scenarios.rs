@@ -1,108 +1,14 @@
 //! One scenario for each guarantee and each known hazard.
 
-use crate::world::{Outcome, World, options};
+use crate::script::{A, B, BLIND, C, D, MAJORITIES, ONE, get, group, started};
+use crate::world::{World, options};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{Imported, Input, MemoryStore, Message, Store, Table, context_entries};
 use fulcrum_types::{
     Answer, ClientId, Conflicts, GroupId, IdempotencyKey, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest,
-    RequestError, Sequence, Siblings, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
+    RequestError, Sequence, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::time::Duration;
-
-const A: NodeId = NodeId(1);
-const B: NodeId = NodeId(2);
-const C: NodeId = NodeId(3);
-const D: NodeId = NodeId(4);
-const MAJORITIES: (usize, usize, usize) = (3, 2, 2);
-const ONE: (usize, usize, usize) = (3, 1, 1);
-const BLIND: Bytes = Bytes::new();
-
-fn started(mut world: World) -> World {
-    world.replicas().into_iter().for_each(|node| world.start(node));
-    world.settle();
-    world
-}
-
-fn group(conflicts: Conflicts, quorums: (usize, usize, usize)) -> World {
-    started(World::new(1, options(conflicts, quorums)))
-}
-
-impl World {
-    fn settle(&mut self) {
-        self.cuts.clear();
-        self.run(100);
-        assert!(self.run_until(World::is_quiet));
-        self.run(1000);
-    }
-
-    fn restart(&mut self, node: NodeId) {
-        self.crash(node);
-        self.start(node);
-    }
-
-    fn try_apply(&mut self, node: NodeId, op: WriteOp) -> Result<WriteOutcome, RequestError> {
-        let id = self.write(node, WriteRequest::new(None, vec![op]));
-        Ok(self.wait(id)?.answer.written().unwrap()[0].clone())
-    }
-
-    fn apply(&mut self, node: NodeId, mutation: Mutation, context: Bytes) -> WriteOutcome {
-        self.try_apply(node, WriteOp::new("k", mutation).with_context(context))
-            .unwrap()
-    }
-
-    /// Puts the key `k`, and returns the new context.
-    fn put(&mut self, node: NodeId, value: &str, context: Bytes) -> Bytes {
-        match self.apply(node, Mutation::put(value.to_owned()), context) {
-            WriteOutcome::Stored { context, .. } => context,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn add(&mut self, node: NodeId, by: i64) -> WriteOutcome {
-        self.apply(node, Mutation::Increment { by }, BLIND)
-    }
-
-    fn ask(&mut self, node: NodeId, request: ReadRequest) -> Outcome {
-        let id = self.read(node, request);
-        self.wait(id)
-    }
-
-    fn get(&mut self, node: NodeId) -> Siblings {
-        match self.ask(node, get(Level::Session)).unwrap().answer {
-            Answer::Objects(mut objects) => objects.remove(0),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// Heals the group, and checks the values of `k` on every replica.
-    fn assert_settles_on(&mut self, expected: &[&str]) {
-        self.settle();
-        for node in self.replicas() {
-            let mut values: Vec<Bytes> = self
-                .values(node, b"k")
-                .into_iter()
-                .map(|sibling| sibling.value)
-                .collect();
-            values.sort();
-            assert_eq!(values, expected, "at {node}");
-        }
-    }
-
-    /// Writes keys without waiting for each.
-    fn fill(&mut self, node: NodeId, keys: impl Iterator<Item = usize>, mutation: &Mutation) {
-        let ops: Vec<_> = keys
-            .map(|key| WriteOp::new(format!("key-{key:012}"), mutation.clone()))
-            .collect();
-        for ops in ops.chunks(1000) {
-            let id = self.write(node, WriteRequest::new(None, ops.to_vec()));
-            self.wait(id).unwrap();
-        }
-    }
-}
-
-fn get(level: Level) -> ReadRequest {
-    ReadRequest::new(level, Query::get(vec!["k".into()]))
-}
 
 #[test]
 fn both_sides_of_a_partition_write_and_a_context_merges_the_siblings() {
@@ -593,14 +499,8 @@ fn random_bytes_from_the_network_cause_no_panic() {
             }
         };
         let body: Vec<u8> = (0..length).map(byte).collect();
-        let message = Message(
-            [
-                &[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f, 0, world.rng.below(10) as u8],
-                &body[..],
-            ]
-            .concat()
-            .into(),
-        );
+        let header = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0, 0];
+        let message = Message([&header[..], &[world.rng.below(10) as u8], &body].concat().into());
         world.input(A, Input::Message { from: D, message });
         world.input(A, Input::Flush);
     }

@@ -263,7 +263,16 @@ impl World {
                 self.disk_writes += 1;
             }
             Effect::Reply { id, result } => assert!(self.replies.insert(id, result).is_none(), "two replies"),
-            Effect::Admit if self.cuts.contains(&(from, NodeId(0))) => {}
+            Effect::Discarded => {}
+            Effect::Admit | Effect::BeginTimeline { .. } if self.cuts.contains(&(from, NodeId(0))) => {}
+            Effect::BeginTimeline {
+                version,
+                epoch,
+                in_sync,
+            } if version == self.configuration.version => {
+                self.reconfigure(|configuration| (configuration.epoch, configuration.in_sync) = (epoch, in_sync));
+            }
+            Effect::BeginTimeline { .. } => {}
             Effect::Admit => self.schedule(0, Event::Admit(Member::new(from, self.nodes[&from].data))),
         }
     }

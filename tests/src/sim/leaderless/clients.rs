@@ -12,6 +12,7 @@ use crate::sim::plan::Profile;
 use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::sim::world::{SimulationEvent, World};
 use bytes::Bytes;
+use fulcrum_replication::leaderless::context_lacks_sibling;
 use fulcrum_types::{
     Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyspaceId, Level,
     Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, Sequence, Siblings, StalenessBasis,
@@ -189,8 +190,8 @@ impl World {
         self.leaderless.calls.insert(number, call);
         self.leaderless.clients[client].awaited = Some(number);
         // A client can give up before the deadline, like a router that turns to another replica.
-        let patience = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
-        self.plan_leaderless(patience, LeaderlessEvent::Silence(number));
+        let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
+        self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
         // The network never duplicates a request, because an error would then not prove that it had no effect.
         let mut request = Some(request);
         self.transmit(from, Endpoint::Node(to), || {
@@ -430,9 +431,11 @@ impl World {
         }
         let session = Some(call.views[key]).filter(|_| level == Level::Session);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
+        // An eventual read does not wait for a missing sibling, which may have replaced an acknowledged write.
+        let is_incomplete = level == Level::Eventual && context_lacks_sibling(&object.context);
         let guarantees = Guarantees {
             began: call.began,
-            quorum,
+            quorum: if is_incomplete { 0 } else { quorum },
             staleness: bound.map(|bound| bound.as_nanos() as Time),
             session: session.unwrap_or_default(),
             is_final: call.is_final,

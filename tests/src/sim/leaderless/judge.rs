@@ -6,7 +6,7 @@
 //! 4. Overwrites with a context leave one value, and a context of at most N actors.
 //! 5. After all keys are deleted or expired, no disk contains any of them.
 
-use super::clients::{Call, Client, KeyWrite, Wish};
+use super::clients::{Call, KeyWrite, Wish};
 use super::ledger::Kind;
 use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
@@ -74,11 +74,6 @@ impl World {
     }
 
     fn continue_sessions(&mut self, due: Time) {
-        // A group that has lost all data cannot tell that the writes in a session token are gone for good.
-        if self.leaderless.has_lost_everything {
-            let keys = self.leaderless.ledger.keys.len();
-            self.leaderless.clients.fill_with(|| Client::new(keys));
-        }
         let bounded = Level::Bounded(Duration::from_secs(5));
         for (number, (group, node)) in self.all_replicas().into_iter().enumerate() {
             let call = Call::new(0, group, Wish::Scan(100, bounded), 0);
@@ -101,8 +96,7 @@ impl World {
             // The actors of earlier incarnations leave the context after some rounds of repair.
             while let Some((siblings, context)) = self.read_from_all(key, due) {
                 let actors = context_entries(&context).unwrap_or(usize::MAX);
-                // A group that has lost all data can learn of its earlier actors from the contexts of clients.
-                if siblings == 1 && (actors <= factor as usize || self.leaderless.has_lost_everything) {
+                if siblings == 1 && actors <= factor as usize {
                     break;
                 }
                 if siblings != 1 || self.now > due {

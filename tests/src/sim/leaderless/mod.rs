@@ -22,7 +22,7 @@ use super::rng::Rng;
 use super::time::{MS, Time};
 use super::world::{SimulationEvent, World};
 use clients::{Call, Client};
-use fulcrum_types::{GroupId, Member};
+use fulcrum_types::{GroupId, Member, NodeId};
 use ledger::Ledger;
 use replicas::Replacement;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,8 +63,8 @@ pub struct Leaderless {
     replacement: Option<Replacement>,
     /// Members of the in-sync sets whose data is lost.
     lost: BTreeSet<(GroupId, Member)>,
-    /// Whether all replicas of a group have been without their data at the same time.
-    has_lost_everything: bool,
+    /// Replicas that have received an older disk without noticing it, and have not discarded its data.
+    on_hidden_disks: BTreeSet<(GroupId, NodeId)>,
     /// Whether placement has added a replica to a group.
     has_added_replica: bool,
     rng: Rng,
@@ -85,7 +85,7 @@ impl Leaderless {
             drops_requests: false,
             replacement: None,
             lost: BTreeSet::new(),
-            has_lost_everything: false,
+            on_hidden_disks: BTreeSet::new(),
             has_added_replica: false,
             rng: Rng::new(plan.seed ^ 0x1ead_e71e),
         }

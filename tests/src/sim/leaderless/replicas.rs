@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fulcrum_common::ClusterMap;
 use fulcrum_common::keyspace::KeyspaceOptions;
 use fulcrum_replication::leaderless::Status;
-use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, Member, NodeId, Sibling};
+use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, GroupId, KeyspaceId, Member, NodeId, Sibling};
 
 /// A replacement in progress. The old replica is removed when the new one is in sync.
 #[derive(Clone, Copy, Debug)]
@@ -117,9 +117,6 @@ impl World {
             let members = self.metadata.read(group).in_sync.iter();
             let lost = members.filter(|member| member.node == node);
             self.leaderless.lost.extend(lost.map(|member| (group, *member)));
-            let mut members = self.metadata.read(group).in_sync.iter();
-            self.leaderless.has_lost_everything |=
-                members.all(|member| self.leaderless.lost.contains(&(group, *member)));
         }
     }
 
@@ -167,6 +164,15 @@ impl World {
         host.disk_version = 0;
         for (group, replica) in self.all_replicas() {
             self.note_loss(group, replica, true);
+            self.leaderless.on_hidden_disks.insert((group, node));
+        }
+    }
+
+    /// Records that a replica has discarded its data. Only a hidden older disk excuses a loss, because such a replica
+    /// accepts writes until a peer reveals the disk.
+    pub(in crate::sim) fn note_discarded(&mut self, group: GroupId, node: NodeId) {
+        if self.leaderless.on_hidden_disks.remove(&(group, node)) {
+            self.note_loss(group, node, self.exceeds_quorum_without(group, node));
         }
     }
 
@@ -234,10 +240,16 @@ impl World {
 }
 
 /// Checks a change of a leaderless group's configuration. A replica may change only its own entry of the in-sync set.
+/// A new timeline instead changes the epoch and the data ids of all members.
 pub(in crate::sim) fn check_change(change: &Change) -> Result<(), String> {
     let Change { by, before, after, .. } = change;
+    let begins_timeline = after.epoch > before.epoch && !before.in_sync.iter().any(|old| after.has_member(*old));
     let without_own = |configuration: &GroupConfiguration| {
         let mut rest = configuration.clone();
+        if begins_timeline {
+            rest.epoch = Epoch::ZERO;
+            rest.in_sync.iter_mut().for_each(|member| member.data = DataId::ZERO);
+        }
         rest.in_sync.retain(|member| member.node != *by);
         rest.stored_in(ConfigVersion::ZERO)
     };
