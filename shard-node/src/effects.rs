@@ -214,7 +214,8 @@ impl Effects {
                 tracing::warn!(
                     %group,
                     keyspace,
-                    "discarded this replica's outdated data; writes that no other replica has are lost"
+                    "discarded this replica's data, because the group has continued without it; writes that only this \
+                     replica had are lost; write them again if needed"
                 );
             }
             Observation::TimelineBegun { group } => {

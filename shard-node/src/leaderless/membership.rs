@@ -10,6 +10,7 @@ use super::LeaderlessService;
 use crate::event::{Observation, Output};
 use crate::log::{ReplicaFault, durability};
 use crate::node::NodeContext;
+use crate::storage::{BatchId, Durability};
 use fulcrum_replication::leaderless::{Input, Status};
 use fulcrum_replication::{CasId, CasOutcome, HardState, LogChange};
 use fulcrum_types::{ConfigVersion, DataId, Epoch, GroupConfiguration, Member, Mono, Now};
@@ -21,6 +22,8 @@ pub(super) struct Membership {
     pub(super) configuration: GroupConfiguration,
     /// Whether a configuration has arrived from the metadata store since the replica started.
     is_confirmed: bool,
+    /// The next compare-and-swap, and the storage batch that it waits for.
+    proposal: Option<(BatchId, GroupConfiguration)>,
     /// The compare-and-swap in flight.
     attempt: Option<CasId>,
     /// Since when this replica has been removed and has reached all members, and `backlog` has not changed.
@@ -36,6 +39,7 @@ impl Membership {
             data,
             configuration,
             is_confirmed: false,
+            proposal: None,
             attempt: None,
             handing_over_since: None,
             backlog: 0,
@@ -121,17 +125,27 @@ impl LeaderlessService {
         }
     }
 
+    /// Syncs the replica's data, whatever the keyspace's `fsync` is. [`Self::send_proposal`] then continues.
     fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
-        let known = &self.membership.configuration;
-        if self.membership.attempt.is_some() || !known.replicas.contains(&node.io.node) {
-            return;
+        let membership = &mut self.membership;
+        let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
+        if !is_busy && proposal.replicas.contains(&node.io.node) {
+            node.io.store.anchor(self.id);
+            membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
         }
+    }
+
+    /// Starts the compare-and-swap that has waited for the storage batch `done`.
+    pub(super) fn send_proposal(&mut self, node: &mut NodeContext, done: BatchId) {
+        let Some((_, proposal)) = self.membership.proposal.take_if(|(batch, _)| *batch <= done) else {
+            return;
+        };
         // The id is unique on this node, because the outcome can arrive after the replica was opened again.
         let attempt = CasId(node.own_proposal().0);
         node.io.out.push(Output::CompareAndSwap {
             group: self.id,
             attempt,
-            expected: known.store_version(),
+            expected: proposal.store_version(),
             proposal,
         });
         self.membership.attempt = Some(attempt);

@@ -194,6 +194,7 @@ impl LeaderlessService {
     /// Handles the notice that storage batch `done` and all earlier batches are durable.
     pub(crate) fn batch_done(&mut self, node: &mut NodeContext, now: Now, done: BatchId) -> Result<(), ReplicaFault> {
         self.send_probe_reply(node, done);
+        self.send_proposal(node, done);
         let count = self.writes.partition_point(|(_, batch)| *batch <= done);
         let last = self.writes.drain(..count).next_back();
         match last {

@@ -216,7 +216,8 @@ pub enum Effect {
         result: Result<Reply, RequestError>,
     },
     /// Lists this replica with its data id in `in_sync`, in place of any other entry of its node. The runner does that
-    /// by compare-and-swap, if `replicas` contains the node. The core repeats the effect until it sees the result.
+    /// by compare-and-swap, if `replicas` contains the node. It first syncs the replica's data, because placement may
+    /// then remove the source of that data. The core repeats the effect until it sees the result.
     Admit,
     /// Replaces `in_sync` and the epoch by compare-and-swap, because all members have lost their data. The core repeats
     /// the effect until it sees a newer configuration.

@@ -70,6 +70,8 @@ impl Core {
     /// because no clock lists it. The replica therefore adds an unused dot to its floor, so that its peers copy all its
     /// objects.
     pub(super) fn settle_copies(&mut self, now: Mono) -> bool {
+        // The copy may lack only a retirement that the replica has postponed.
+        self.follow_retirement();
         if self.has_partial_copy() {
             if self.copy_floor().is_some() || self.state.has_unlisted {
                 return false;

@@ -86,6 +86,7 @@ impl Core {
             self.state.removal = membership.version;
             self.joining.removed_at = now;
         }
+        let begins_timeline = membership.timeline > self.state.membership.timeline;
         self.state.membership = membership;
         self.disk.dirty = true;
         self.joining.write = self.disk.barrier();
@@ -95,7 +96,8 @@ impl Core {
             self.state.sealed = self.state.clean();
             self.peers.values_mut().for_each(Peer::forget_reports);
         }
-        if self.state.ready && !self.is_member(self.options.node, self.state.data) {
+        // Reports from before a new timeline must not admit a replica whose data is not part of that timeline.
+        if (self.state.ready || begins_timeline) && !self.is_member(self.options.node, self.state.data) {
             self.start_joining(now);
         }
         if self.is_in_sync(self.options.node) && !self.is_member(self.options.node, self.state.data) {

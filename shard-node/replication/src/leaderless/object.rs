@@ -210,8 +210,10 @@ impl Object {
         self.winner().map_or(0, |version| version.written_at_ms)
     }
 
-    pub(super) fn lacks_sibling(&self) -> bool {
-        !self.versions.iter().all(Version::is_seen)
+    /// The siblings that a context has named, and that have not arrived.
+    pub(super) fn unseen(&self) -> impl Iterator<Item = Dot> + '_ {
+        let unseen = self.versions.iter().filter(|version| !version.is_seen());
+        unseen.map(|version| version.dot)
     }
 
     pub(super) fn is_empty(&self) -> bool {

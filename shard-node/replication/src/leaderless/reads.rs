@@ -12,8 +12,8 @@ use super::records::decode_stored;
 use super::writes::invalid;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings, StalenessBasis,
-    VersionVector, WriteId,
+    Answer, Dot, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings,
+    StalenessBasis, VersionVector, WriteId,
 };
 use std::time::Duration;
 
@@ -56,13 +56,19 @@ pub(super) struct PendingRead {
     cut: Option<Bytes>,
     /// The writes that the response depends on.
     clock: VersionVector,
-    /// The last draft lacks a sibling that its context names. That sibling may have replaced a write which the read
-    /// must not miss, so the draft proves neither a bound nor a session.
-    lacks_sibling: bool,
+    /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
+    /// must not miss, so such a draft proves neither a bound nor a session.
+    missing: Vec<Dot>,
+    /// The siblings that were missing when the replica began to ask its peers.
+    sought: Vec<Dot>,
     draft: Option<Draft>,
 }
 
 impl PendingRead {
+    fn lacks_sibling(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
     fn reply(self, step: &mut Step<'_>, result: Result<Reply, RequestError>) {
         step.effects.push(Effect::Reply { id: self.id, result });
     }
@@ -95,7 +101,8 @@ impl Core {
             bases: VersionVector::new(),
             cut: None,
             clock: VersionVector::new(),
-            lacks_sibling: false,
+            missing: Vec::new(),
+            sought: Vec::new(),
             draft: None,
         };
         if let Err(error) = self.admit(step.now.mono, deadline, 1) {
@@ -174,7 +181,7 @@ impl Core {
                 Some(draft) => draft,
                 None if skipped >= SKIPPED_PER_STEP => return Ok(Next::Tick),
                 None => match self.draft(step, read)? {
-                    Some(Ok(draft)) if read.lacks_sibling => {
+                    Some(Ok(draft)) if read.lacks_sibling() => {
                         read.draft = Some(draft);
                         continue;
                     }
@@ -198,6 +205,11 @@ impl Core {
         let Now { mono: now, wall_ms } = time;
         // A removal can lower the quorum, so the response of a removed replica must no longer count.
         read.responders.retain(|node| self.is_in_sync(*node));
+        let has_new_gap = read.missing.iter().any(|dot| !read.sought.contains(dot));
+        if has_new_gap && !read.responders.is_empty() && self.is_complete(read) {
+            // The peers may have answered before they had that sibling.
+            (read.responders, read.asked) = (Vec::new(), None);
+        }
         let (level, asked) = (read.request.level, (read.request.quorum as usize).max(1));
         let is_late = now.since(read.level_since) >= self.options.catch_up_within;
         let (required, is_proved) = match level {
@@ -211,14 +223,14 @@ impl Core {
                 let is_covered = read.draft.is_some() || self.covers_session(read);
                 (
                     asked.max(self.read_quorum()),
-                    is_covered && (!read.lacks_sibling || self.is_complete(read)),
+                    is_covered && (!read.lacks_sibling() || self.is_complete(read)),
                 )
             }
             Level::Bounded(bound) => {
                 let is_fresh = |at: Option<Mono>| at.is_some_and(|at| self.staleness(now, at) <= bound);
                 let is_complete = self.is_complete(read);
                 read.draft.take_if(|draft| !is_complete && !is_fresh(draft.fresh_at));
-                if is_complete || read.draft.is_some() || (!read.lacks_sibling && is_fresh(self.fresh_at(now))) {
+                if is_complete || read.draft.is_some() || (!read.lacks_sibling() && is_fresh(self.fresh_at(now))) {
                     (asked, true)
                 } else {
                     self.probe_all_soon(now);
@@ -321,13 +333,13 @@ impl Core {
             answer,
             siblings: siblings.unwrap_or(0),
             after: if is_durable { WriteId::ZERO } else { self.disk.barrier() },
-            fresh_at: self.fresh_at(now).filter(|_| !read.lacks_sibling),
+            fresh_at: self.fresh_at(now).filter(|_| !read.lacks_sibling()),
             covers_session: self.covers_session(read),
         }
     }
 
     fn answer_get(&self, step: &Step<'_>, read: &mut PendingRead, objects: &[(Bytes, Object)]) -> Answer {
-        read.lacks_sibling = objects.iter().any(|(_, object)| object.lacks_sibling());
+        read.missing = objects.iter().flat_map(|(_, object)| object.unseen()).collect();
         let shown = |(key, object): &(Bytes, Object)| self.show(key, object, step.now.wall_ms, &mut read.clock);
         Answer::Objects(objects.iter().map(shown).collect())
     }
@@ -358,7 +370,7 @@ impl Core {
                 break;
             }
             let object = decode_stored(&record)?;
-            read.lacks_sibling |= object.lacks_sibling();
+            read.missing.extend(object.unseen());
             let siblings = self.show(&key, &object, step.now.wall_ms, &mut read.clock);
             if !siblings.values.is_empty() {
                 rows.push((key, siblings));
@@ -396,7 +408,7 @@ impl Core {
         read: &mut PendingRead,
     ) -> Result<Result<(), RequestError>, Fault> {
         let (now, wants_base) = (step.now.mono, !self.covers_session(read));
-        read.asked = Some(now);
+        let is_first_attempt = read.asked.replace(now).is_none();
         read.rounds += 1;
         let body = match &read.request.query {
             Query::Get { keys, .. } => {
@@ -427,6 +439,9 @@ impl Core {
             }),
             Query::Current { .. } | Query::Changes(_) => return Ok(Err(no_log())),
         };
+        if is_first_attempt {
+            read.sought.extend(&read.missing);
+        }
         let body = body.encode();
         for member in self
             .state
@@ -497,7 +512,7 @@ impl Core {
             return Ok(());
         };
         if !entries.is_empty() {
-            (read.draft, read.lacks_sibling) = (None, false);
+            (read.draft, read.missing) = (None, Vec::new());
         }
         if page.next.is_none() {
             self.count_response(from, page, &mut read);
@@ -525,7 +540,7 @@ impl Core {
             return Ok(());
         };
         read.cut = read.cut.take().into_iter().chain(next).min();
-        (read.draft, read.lacks_sibling) = (None, false);
+        (read.draft, read.missing) = (None, Vec::new());
         self.count_response(from, page, &mut read);
         self.advance(step, page.id, read)
     }

@@ -133,7 +133,6 @@ impl Core {
     fn enter_timeline(&mut self, timeline: DataId) {
         self.state.timelines.admitted = timeline;
         self.disk.dirty = true;
-        self.transfer = None;
         self.peers.values_mut().for_each(Peer::forget_reports);
     }
 }

@@ -45,6 +45,30 @@ fn replica_with_data_from_before_the_loss_cannot_remove_later_writes() {
 }
 
 #[test]
+fn learner_is_not_admitted_to_a_new_timeline_with_reports_from_before_it() {
+    let mut world = group(Conflicts::Siblings, MAJORITIES);
+    world.write_in_a_later_era();
+    let store = NodeId(0);
+    world.cuts.insert((D, store));
+    world.add_replica(D);
+    world.run(2000);
+    world.cuts.extend([A, B, C].map(|node| (node, store)));
+    [A, B, C]
+        .into_iter()
+        .for_each(|node| world.swap_disk(node, MemoryStore::default()));
+    [A, B, C].into_iter().for_each(|node| world.start(node));
+    world.run(1000);
+    world.cuts.clear();
+    world.isolate(D);
+    assert!(world.run_until(|world| world.core(A).unwrap().is_ready()));
+    world.run(1000);
+    world.put(A, "new", BLIND);
+    world.cuts.retain(|(from, to)| ![*from, *to].contains(&store));
+    world.run(3000);
+    world.assert_settles_on(&["new"]);
+}
+
+#[test]
 fn context_from_before_the_loss_replaces_no_later_write() {
     let mut world = group(Conflicts::Siblings, ALONE);
     let context = world.write_in_a_later_era();

@@ -13,7 +13,7 @@
 //!
 //! **Lost writes.** An acknowledged write may be lost only if both of the following happened after the write began.
 //! Every replica that acknowledged it lost its data. W replicas of its group were without their data at the same time.
-//! A replica is without its data from the loss of its disk until it is in sync again. A removed replica has lost its
+//! A replica is without its data from the loss of its disk until it is ready again. A removed replica has lost its
 //! data too. A write that was never acknowledged may be lost with any one replica. If W replicas were without
 //! their data, the values that a lost write has replaced may stay replaced.
 

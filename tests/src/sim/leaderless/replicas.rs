@@ -94,7 +94,11 @@ impl World {
     /// Returns whether at least W replicas of a group would be without their data if `node` lost its disk.
     fn exceeds_quorum_without(&self, group: GroupId, node: NodeId) -> bool {
         let stored = self.metadata.read(group);
-        let is_intact = |member: &&Member| member.node != node && !self.leaderless.lost.contains(&(group, **member));
+        // A new member can lack acknowledged writes until it is ready.
+        let is_joining = |node| self.leaderless_status(group, node).is_some_and(|status| !status.ready);
+        let is_intact = |member: &&Member| {
+            member.node != node && !self.leaderless.lost.contains(&(group, **member)) && !is_joining(member.node)
+        };
         let intact = stored.in_sync.iter().filter(is_intact).count();
         let keyspace = self.plan.map.keyspace_of(group);
         let quorum = keyspace.map_or(1, |keyspace| keyspace.options_of(group).write_quorum);

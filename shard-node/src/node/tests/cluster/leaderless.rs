@@ -244,6 +244,19 @@ fn a_replica_that_may_have_lost_writes_copies_the_data_under_a_new_data_id() {
 }
 
 #[test]
+fn a_replica_syncs_its_copy_before_it_becomes_a_member() {
+    let (node, mut world) = (NodeId(1), group(2, Fsync::Never));
+    world.store(node, put("a", "1"));
+    world.crash(node);
+    world.disks.insert(node, MemoryDisk::new());
+    world.start(node);
+    world.until(|world| world.configuration.has_member(Member::new(node, world.data_id(node))));
+    let key = state_key(GROUP, Generation(0), StateKind::Object, b"a");
+    let synced = world.disks[&node].survivor().dump(Space::State);
+    assert!(synced.iter().any(|(stored, _)| *stored == key));
+}
+
+#[test]
 fn an_older_copy_of_a_disk_gets_the_later_writes_and_revives_no_value() {
     let (node, mut world) = (NodeId(1), group(2, Fsync::Always));
     world.store(node, put("deleted", "1"));
