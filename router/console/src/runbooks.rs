@@ -8,6 +8,7 @@ macro_rules! runbooks {
 
 const RUNBOOKS: &[(&str, &str)] = runbooks![
     "acknowledged-writes-lost",
+    "all-members-lost-data",
     "calls-rejected",
     "certificate-expires",
     "concurrent-writes-dropped",
@@ -36,6 +37,7 @@ const RUNBOOKS: &[(&str, &str)] = runbooks![
     "tokens-unreadable",
     "transaction-in-doubt",
     "under-replicated",
+    "write-quorum-lost",
 ];
 
 /// Returns the text of a runbook. The name may end with `.md`, as in the links between runbooks.
