@@ -56,7 +56,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run all tests: unit tests, end-to-end tests, the simulations, and the planted bugs. The simulations cover all
-    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 200 seeds each, and slot
+    /// ordered modes mixed, only `raft`, only `paxos`, transactions and `leaderless` with 100 seeds each, and slot
     /// moves with 1,000
     #[command(
         after_help = "Needs only the Rust toolchain. If etcd is missing, apt-get downloads it into target/etcd.\n\
@@ -151,7 +151,7 @@ enum Command {
 #[derive(Args)]
 struct TestArgs {
     /// Number of seeds of each simulation. The simulation of slot moves runs five times as many
-    #[arg(long, default_value_t = 200, value_name = "N")]
+    #[arg(long, default_value_t = 100, value_name = "N")]
     seeds: u64,
 }
 

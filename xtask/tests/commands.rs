@@ -98,12 +98,12 @@ fn a_failed_step_fails_the_command_and_the_rest_still_runs() {
         calls[2..].iter().partition(|call| call.starts_with("test --workspace"));
     assert_eq!(tests.len(), 1, "{calls:?}");
     let programs = [
-        "--seeds 200",
-        "--mode raft --seeds 200",
-        "--mode paxos --seeds 200",
-        "--transactions --seeds 200",
+        "--seeds 100",
+        "--mode raft --seeds 100",
+        "--mode paxos --seeds 100",
+        "--transactions --seeds 100",
         "--moves --seeds 1000",
-        "--mode leaderless --seeds 200",
+        "--mode leaderless --seeds 100",
         "--seeds 10",
         "--quick",
     ];
