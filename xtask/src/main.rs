@@ -150,7 +150,7 @@ enum Command {
 
 #[derive(Args)]
 struct TestArgs {
-    /// Number of seeds of each simulation. The simulation of slot moves runs five times as many
+    /// Number of seeds of each simulation. The simulation of slot moves runs ten times as many
     #[arg(long, default_value_t = 100, value_name = "N")]
     seeds: u64,
 }
