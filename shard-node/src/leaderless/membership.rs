@@ -83,6 +83,11 @@ impl LeaderlessService {
         }
         self.membership.is_confirmed = true;
         if configuration.version > known {
+            // Every member reports it, because the outcome of the compare-and-swap can be late or unknown.
+            let me = Member::new(node.io.node, self.membership.data);
+            if configuration.epoch > self.membership.configuration.epoch && configuration.has_member(me) {
+                node.observe(Observation::TimelineBegun { group: self.id });
+            }
             self.membership.configuration = configuration.clone();
             self.membership.has_handed_over = false;
             self.store_membership(node)?;
@@ -164,9 +169,6 @@ impl LeaderlessService {
             CasOutcome::Won(configuration) => {
                 let (group, admitted) = (self.id, node.io.node);
                 node.observe(Observation::Admitted { group, node: admitted });
-                if configuration.epoch > self.membership.configuration.epoch {
-                    node.observe(Observation::TimelineBegun { group });
-                }
                 self.adopt(node, now, configuration)
             }
             CasOutcome::Lost(configuration) => self.adopt(node, now, configuration),

@@ -57,7 +57,7 @@ impl LeaderlessMetrics {
             )?,
             timelines: make.counter(
                 "timelines_total",
-                "Times that this node found that all members of a leaderless group may have lost data.",
+                "Times that all members of a leaderless group may have lost data. Each member counts for itself.",
                 by_keyspace,
             )?,
             accepts_writes: make.gauge(

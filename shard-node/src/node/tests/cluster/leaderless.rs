@@ -244,6 +244,17 @@ fn a_replica_that_may_have_lost_writes_copies_the_data_under_a_new_data_id() {
 }
 
 #[test]
+fn members_report_a_new_timeline_after_all_have_crashed_without_fsync() {
+    let is_timeline = |observation: &Observation| matches!(observation, Observation::TimelineBegun { .. });
+    let mut world = group(2, Fsync::Never);
+    assert!(!world.has_observed(is_timeline));
+    NODES.into_iter().for_each(|node| world.crash(node));
+    NODES.into_iter().for_each(|node| world.start(node));
+    world.until_ready();
+    assert!(world.has_observed(is_timeline));
+}
+
+#[test]
 fn a_replica_syncs_its_copy_before_it_becomes_a_member() {
     let (node, mut world) = (NodeId(1), group(2, Fsync::Never));
     world.store(node, put("a", "1"));
