@@ -6,7 +6,7 @@ use crate::placement::{self, PlacementStatus};
 use crate::rpc::Unary;
 use crate::scaling::{self, ScaleInfo};
 use fulcrum_common::failover_budget::FailoverPauses;
-use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Resolution};
+use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec};
 use fulcrum_common::wire::{Malformed, types, v1};
 use fulcrum_types::{
     ConfigVersion, DataSize, Epoch, GroupId, IdempotencyKey, InDoubt, Index, KeyspaceId, ListInDoubt, LogPosition,
@@ -280,23 +280,8 @@ impl Admin {
     /// # Errors
     /// The options contradict each other or cannot be changed, or there are too few nodes.
     pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceInfo, Error> {
-        self.alter_keyspace_resolving(name, spec, Resolution::Wait).await
-    }
-
-    /// Like [`Self::alter_keyspace`]. `resolution` decides what a change from `leaderless` to an ordered mode does with
-    /// keys that have siblings.
-    ///
-    /// # Errors
-    /// As for [`Self::alter_keyspace`]. With [`Resolution::Wait`], the call also fails if it finds such keys.
-    pub async fn alter_keyspace_resolving(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        resolution: Resolution,
-    ) -> Result<KeyspaceInfo, Error> {
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
-            resolve_by_last_writer: resolution == Resolution::LastWriterWins,
             spec: Some(spec.into()),
         };
         keyspace(self.call(request).await?)

@@ -1,15 +1,13 @@
 //! Causal contexts for the writes whose caller supplies none.
 //!
-//! The client does not know the mode of a keyspace, and the mode can change. It therefore guesses from the last
-//! receipt, and sends a write that the servers reject if the guess is wrong:
+//! Before its first write to a keyspace, the client asks whether the keyspace is leaderless. If so, a write carries the
+//! last context that the client has seen for its key. Without a known context, the client reads the key first.
 //!
-//! - For an ordered keyspace, the write has the field `ordered_only`. It costs no additional request, and the client
-//!   can repeat even an increment.
-//! - For a leaderless keyspace, the write carries the last context that the client has seen for its key.
-//!
-//! After a wrong guess, or without a known context, the client reads the key and writes with the context of that read.
+//! A keyspace of the other kind can replace a dropped one under the same name. The next receipt reveals that.
 
 use crate::client::ClientInner;
+use crate::error::Error;
+use crate::keyspace::Keyspace;
 use crate::retry::FinalError;
 use bytes::Bytes;
 use fulcrum_common::wire::v1;
@@ -18,6 +16,7 @@ use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOutcome};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// Approximate size of one generation of known contexts. A keyspace has two generations.
@@ -47,6 +46,8 @@ impl KnownKeyspaces {
 /// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
 #[derive(Default)]
 pub(crate) struct KnownContexts {
+    /// Set when the client has learned `is_leaderless`.
+    has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
     generations: Mutex<Generations>,
 }
@@ -76,7 +77,7 @@ impl Generations {
 }
 
 impl KnownContexts {
-    /// Whether the last response came from a leaderless group.
+    /// Whether the keyspace was leaderless in the last response.
     pub(crate) fn is_leaderless(&self) -> bool {
         self.is_leaderless.load(Ordering::Relaxed)
     }
@@ -85,6 +86,10 @@ impl KnownContexts {
         if self.is_leaderless() == mode.is_ordered() {
             self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
             *self.generations() = Generations::default();
+        }
+        if !self.has_mode.initialized() {
+            // This fails only if another task sets the cell.
+            let _ = self.has_mode.set(());
         }
     }
 
@@ -134,16 +139,63 @@ impl KnownContexts {
     }
 }
 
-/// Whether a write failed because the client guessed its mode or context. Such a write was not applied.
+/// Whether a write failed because the client chose an outdated context. Such a write was not applied.
 pub(crate) fn is_wrong_guess(error: &RequestError) -> bool {
     matches!(
         error,
         RequestError::TooManySiblings
             | RequestError::NotInMode {
-                feature: Feature::OrderedWrites | Feature::CausalContexts,
+                feature: Feature::CausalContexts,
                 ..
             }
     )
+}
+
+/// Fails if a leaderless keyspace has stored a put or delete that the client sent for an ordered one.
+pub(crate) fn check_ordered(receipt: &Receipt) -> Result<(), Error> {
+    if receipt.mode.is_ordered() {
+        return Ok(());
+    }
+    let reason = "the keyspace was created again as leaderless; the write was stored without a causal context, so it may \
+                  have replaced nothing; repeat the write";
+    Err(Error::Request(RequestError::Unfinished { reason: reason.into() }))
+}
+
+impl Keyspace {
+    /// Whether the keyspace is leaderless. Asks a router unless the client knows the mode.
+    pub(crate) async fn is_leaderless(&self, until: Instant) -> Result<bool, Error> {
+        let known = &self.options.contexts;
+        if !known.has_mode.initialized() {
+            // The box keeps the future of all later writes small.
+            let asked = Box::pin(known.has_mode.get_or_try_init(|| self.learn_mode(until)));
+            match tokio::time::timeout_at(until, asked).await {
+                // If the keyspace is missing or forbidden, the write itself gets the right error.
+                Ok(Ok(()) | Err(FinalError::Rejected(_))) => {}
+                Ok(Err(failure)) => return Err(failure.error()),
+                Err(_) => return Err(Error::Request(RequestError::DeadlineExceeded)),
+            }
+        }
+        Ok(known.is_leaderless())
+    }
+
+    async fn learn_mode(&self, until: Instant) -> Result<(), FinalError> {
+        let inner = &self.client.inner;
+        let is_leaderless = match inner.smart.as_ref().and_then(|smart| smart.mode_of(&self.name)) {
+            Some(mode) => !mode.is_ordered(),
+            None => {
+                let name = self.name.clone();
+                let found = inner.call(v1::GetKeyspaceRequest { name }, until).await?;
+                found
+                    .options
+                    .is_some_and(|options| options.mode() == v1::Mode::Leaderless)
+            }
+        };
+        self.options
+            .contexts
+            .is_leaderless
+            .store(is_leaderless, Ordering::Relaxed);
+        Ok(())
+    }
 }
 
 /// Options of the read that precedes a write. It accepts `eventual`, because a write may need fewer replicas than a
@@ -170,57 +222,20 @@ impl ClientInner {
         }
     }
 
-    /// Sends a write after a wrong guess, or without a known context. A put or delete reads its context first. An
-    /// increment is not repeated if its outcome is unknown.
+    /// Reads the context of a put or delete, and then sends the write with it.
     pub(crate) async fn write_unguessed(&self, mut op: Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
-        self.prepare(&mut op, until).await?;
-        match self.call_write(&op, until).await {
-            // The key has moved to a group of another mode since the read.
-            Err(FinalError::Rejected(error)) if is_wrong_guess(&error) => self.prepare(&mut op, until).await?,
-            answer => return answer,
-        }
-        self.call_write(&op, until).await
-    }
-
-    async fn prepare(&self, op: &mut Op, until: Instant) -> Result<(), FinalError> {
-        match op {
-            Op::Put(put) => {
-                (put.context, put.ordered_only) =
-                    self.read_context(&put.keyspace, &put.key, &put.session, until).await?;
-            }
-            Op::Delete(delete) => {
-                let read = self.read_context(&delete.keyspace, &delete.key, &delete.session, until);
-                (delete.context, delete.ordered_only) = read.await?;
-            }
-            Op::Increment(increment) => {
-                let known = self.keyspaces.contexts_of(&increment.keyspace);
-                known.observe_mode(Mode::Leaderless);
-                increment.ordered_only = false;
-            }
-            Op::Get(_) => {}
-        }
-        Ok(())
-    }
-
-    /// Returns the context of a key, and whether an ordered group answered.
-    async fn read_context(
-        &self,
-        keyspace: &str,
-        key: &Bytes,
-        session: &Option<v1::SessionToken>,
-        until: Instant,
-    ) -> Result<(Bytes, bool), FinalError> {
+        let (keyspace, key, session, context) = match &mut op {
+            Op::Put(put) => (&put.keyspace, &put.key, &put.session, &mut put.context),
+            Op::Delete(delete) => (&delete.keyspace, &delete.key, &delete.session, &mut delete.context),
+            Op::Increment(_) | Op::Get(_) => return self.call_write(&op, until).await,
+        };
         let get = v1::GetRequest {
-            keyspace: keyspace.to_owned(),
+            keyspace: keyspace.clone(),
             key: key.clone(),
             options: Some(context_read(session.clone())),
         };
-        let got = self.call(get, until).await?;
-        let is_ordered = got.receipt.is_none_or(|receipt| receipt.quorum.is_none());
-        if !is_ordered {
-            self.keyspaces.contexts_of(keyspace).observe_mode(Mode::Leaderless);
-        }
-        Ok((got.context, is_ordered))
+        *context = self.call(get, until).await?.context;
+        self.call_write(&op, until).await
     }
 }
 

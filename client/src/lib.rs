@@ -111,7 +111,7 @@ pub use watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 pub use write::{BatchWrite, Write};
 
 pub use fulcrum_common::auth::{Grant, Scope};
-pub use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Resolution, Timing};
+pub use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Timing};
 pub use fulcrum_types::{
     AbortCause, Change, ChangeKind, CommittedPart, Condition, Conflicts, ErrorAction, Feature, Fsync, GroupId,
     IdempotencyKey, InDoubt, Level, ListInDoubt, Mode, Mutation, NodeId, Pending as PendingTransaction, QuorumReceipt,

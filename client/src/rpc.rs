@@ -175,14 +175,13 @@ unary!(kv.increment(IncrementRequest) -> WriteResponse, write: true; span: "fulc
         Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
     },
     fn is_repeatable(&self) -> bool {
-        self.ordered_only
+        self.idempotency.is_some()
     }
 );
 unary!(kv.batch_get(BatchGetRequest) -> BatchGetResponse, write: false; span: "fulcrum.v1.Kv/BatchGet");
 unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, write: true; span: "fulcrum.v1.Kv/BatchWrite",
     fn is_repeatable(&self) -> bool {
-        let is_increment = |write: &v1::Write| matches!(write.mutation, Some(v1::write::Mutation::Increment(_)));
-        self.ordered_only || !self.writes.iter().any(is_increment)
+        self.idempotency.is_some()
     }
 );
 unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, write: false; span: "fulcrum.v1.Kv/GetOutcome");

@@ -114,8 +114,13 @@ impl SmartRouting {
         Some(Route {
             group,
             kind,
-            is_leaderless: keyspace.is_leaderless(group),
+            is_leaderless: keyspace.is_leaderless(),
         })
+    }
+
+    /// The mode of a keyspace, according to the client's cluster map.
+    pub(crate) fn mode_of(&self, keyspace: &str) -> Option<fulcrum_types::Mode> {
+        Some(self.table.view().map.keyspace_by_name(keyspace)?.options.mode)
     }
 
     fn attempts(&self, route: &Route) -> Attempts {

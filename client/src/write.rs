@@ -1,7 +1,7 @@
 //! Requests that change keys: puts, deletes, increments, batches and read-modify-write.
 
 use crate::answer::{BatchSiblingsResult, BatchWriteResult, SiblingsResult, WriteResult};
-use crate::causal::{context_read, is_wrong_guess};
+use crate::causal::{check_ordered, context_read, is_wrong_guess};
 use crate::error::Error;
 use crate::keyspace::{IntoBytes, Keyspace, RequestOptions, awaited, deadline};
 use crate::pipeline::{PendingResponse, Pipeline};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use fulcrum_common::wire::types::{condition_to_wire, millis};
 use fulcrum_common::wire::v1;
 use fulcrum_common::wire::v1::pipeline_op::Op;
-use fulcrum_types::{Condition, Mode, Mutation, RequestError, Sibling, WriteOp, WriteOutcome};
+use fulcrum_types::{Condition, Mutation, RequestError, Sibling, WriteOp};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub struct Write<'a> {
 
 /// What the client assumes about the keyspace when it sends a write. See [`crate::causal`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Guess {
+pub(crate) enum Guess {
     /// The write needs no context from the client.
     None,
     Ordered,
@@ -119,13 +119,13 @@ impl<'a> Write<'a> {
     pub async fn send(mut self) -> Result<WriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let guess = self.guess()?;
+        let guess = self.guess(until).await?;
         let send = |idempotency| {
-            let op = self.request(guess, idempotency);
+            let op = self.request(idempotency);
             async move {
                 if guess != Guess::UnknownContext {
                     match inner.call_write(&op, until).await {
-                        Err(FinalError::Rejected(error)) if guess != Guess::None && is_wrong_guess(&error) => {}
+                        Err(FinalError::Rejected(error)) if guess == Guess::KnownContext && is_wrong_guess(&error) => {}
                         answer => return answer,
                     }
                 }
@@ -137,6 +137,9 @@ impl<'a> Write<'a> {
         let written = WriteResult::from_wire(answer, key_guard.key)?;
         let is_put = self.op.mutation.value().is_some();
         self.options.observe_write(&self.op.key, is_put, &written);
+        if guess == Guess::Ordered {
+            check_ordered(&written.receipt)?;
+        }
         Ok(written)
     }
 
@@ -148,41 +151,40 @@ impl<'a> Write<'a> {
     pub async fn submit(mut self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
         let inner = &self.keyspace.client.inner;
         let until = inner.until(self.options.deadline);
-        let guess = self.guess()?;
+        let guess = self.guess(until).await?;
         let key_guard = Arc::new(inner.next_key(until).await?);
-        let op = self.request(guess, key_guard.key.into());
-        let is_guessed = guess != Guess::None;
-        pipeline.write(op, is_guessed, key_guard, self.options, until).await
+        let op = self.request(key_guard.key.into());
+        pipeline.write(op, guess, key_guard, self.options, until).await
     }
 
-    /// Guesses the mode, and adds the known context to the write.
-    fn guess(&mut self) -> Result<Guess, Error> {
+    /// Learns the mode if the write depends on it, and adds the known context to the write.
+    async fn guess(&mut self, until: Instant) -> Result<Guess, Error> {
         let has_condition = self.op.condition != Condition::None;
         if self.op.is_increment() && (has_condition || !self.op.context.is_empty()) {
             let reason = "an increment has no condition and no context; it was not sent; omit them".into();
             return Err(Error::Config { reason });
         }
-        let known = &self.options.contexts;
-        Ok(match known.take(&self.op.key) {
-            _ if self.op.is_increment() && known.is_leaderless() => Guess::None,
-            _ if self.op.is_increment() => Guess::Ordered,
-            _ if self.has_context || has_condition => Guess::None,
+        let known = self.options.contexts.take(&self.op.key);
+        if !self.op.is_increment() && (self.has_context || has_condition) {
+            return Ok(Guess::None);
+        }
+        let is_leaderless = self.keyspace.is_leaderless(until).await?;
+        Ok(match known {
+            _ if self.op.is_increment() => Guess::None,
             Some(context) => {
                 self.op.context = context;
                 Guess::KnownContext
             }
-            None if known.is_leaderless() => Guess::UnknownContext,
+            None if is_leaderless => Guess::UnknownContext,
             None => Guess::Ordered,
         })
     }
 
-    fn request(&self, guess: Guess, idempotency: v1::IdempotencyKey) -> Op {
+    fn request(&self, idempotency: v1::IdempotencyKey) -> Op {
         let (keyspace, key) = (self.keyspace.name.clone(), self.op.key.clone());
         let (idempotency, session) = (Some(idempotency), self.options.token());
         let (condition, context) = (condition_to_wire(self.op.condition.clone()), self.op.context.clone());
         let write_quorum = self.options.write_quorum;
-        // A pipeline cannot wait for a read. It reads an unknown context after the servers have rejected the write.
-        let ordered_only = matches!(guess, Guess::Ordered | Guess::UnknownContext);
         let (value, ttl_ms, expires_at_ms) = match &self.op.mutation {
             Mutation::Put { value, ttl } => (value.clone(), ttl.map_or(0, millis), 0),
             Mutation::PutUntil { value, expires_at_ms } => (value.clone(), 0, (*expires_at_ms).max(1)),
@@ -195,7 +197,6 @@ impl<'a> Write<'a> {
                     session,
                     context,
                     write_quorum,
-                    ordered_only,
                 });
             }
             &Mutation::Increment { by } => {
@@ -203,10 +204,10 @@ impl<'a> Write<'a> {
                     keyspace,
                     key,
                     by,
-                    idempotency,
+                    // A leaderless group cannot recognise a retry. The client never repeats a write without a key.
+                    idempotency: idempotency.filter(|_| !self.options.contexts.is_leaderless()),
                     session,
                     write_quorum,
-                    ordered_only,
                 });
             }
         };
@@ -221,7 +222,6 @@ impl<'a> Write<'a> {
             session,
             context,
             write_quorum,
-            ordered_only,
         })
     }
 }
@@ -257,14 +257,12 @@ impl Keyspace {
         let (key, inner) = (key.into_bytes(), &self.client.inner);
         let until = inner.until(self.options.deadline);
         let left = || until.saturating_duration_since(Instant::now());
-        let (mut failed, mut has_changed_mode) = (0, false);
+        let mut failed = 0;
         loop {
             let read = self.get(&key).within(left()).siblings().send().await?;
             let put = self.put(&key, merge(&read.values)).replacing(&read);
             match put.within(left()).send().await {
                 Ok(written) if !written.applied() => failed += 1,
-                // The keyspace has changed its mode since the read.
-                Err(Error::Request(RequestError::NotInMode { .. })) if !has_changed_mode => has_changed_mode = true,
                 answer => return answer,
             }
             let pause = inner.backoff.pause(failed);
@@ -311,57 +309,24 @@ impl<'a> BatchWrite<'a> {
         let until = self.keyspace.client.inner.until(self.options.deadline);
         let depends_on_mode = self.ops.iter().any(|op| op.is_increment() || self.needs_context(op));
         if !depends_on_mode {
-            return self.send_ops(&self.ops, false, until).await;
+            return self.send_ops(&self.ops, until).await;
         }
-        if !self.options.contexts.is_leaderless() && self.ops.iter().all(|op| op.context.is_empty()) {
-            match self.send_ops(&self.ops, true, until).await {
-                Err(Error::Request(error)) if is_wrong_guess(&error) => {
-                    self.options.contexts.observe_mode(Mode::Leaderless)
-                }
-                answer => return answer,
-            }
+        if self.keyspace.is_leaderless(until).await? {
+            return self.send_with_contexts(until).await;
         }
-        let (mut written, has_read_ordered) = self.send_with_contexts(until).await?;
-        if has_read_ordered {
-            Box::pin(self.repeat_moved(&mut written, until)).await;
+        let written = self.send_ops(&self.ops, until).await?;
+        if self.ops.iter().any(|op| self.needs_context(op)) {
+            written.receipts.iter().try_for_each(check_ordered)?;
         }
         Ok(written)
-    }
-
-    /// Repeats the writes that a leaderless group has stored without replacing all values. An ordered group returns no
-    /// context, and a key can move to a leaderless group between the read and the write. If a repetition fails, the
-    /// first outcome stays, and states the number of siblings.
-    async fn repeat_moved(&self, written: &mut BatchWriteResult, until: Instant) {
-        let numbered = self.ops.iter().enumerate();
-        let last_writes: HashMap<&Bytes, usize> = numbered.map(|(place, op)| (&op.key, place)).collect();
-        let has_left_values = |place: &usize| match (&self.ops[*place], &written.items[*place]) {
-            (op, Ok(WriteOutcome::Stored { siblings, .. })) => {
-                self.needs_context(op) && *siblings > u32::from(op.mutation.value().is_some())
-            }
-            _ => false,
-        };
-        let places: Vec<usize> = last_writes.into_values().filter(has_left_values).collect();
-        let batch = Self {
-            options: self.options.clone(),
-            ops: places.iter().map(|place| self.ops[*place].clone()).collect(),
-            ..*self
-        };
-        let Ok((repeated, _)) = batch.send_with_contexts(until).await else {
-            return;
-        };
-        for (place, item) in places.into_iter().zip(repeated.items).filter(|(_, item)| item.is_ok()) {
-            written.items[place] = item;
-        }
-        written.receipts.extend(repeated.receipts);
     }
 
     fn needs_context(&self, op: &WriteOp) -> bool {
         !self.is_blind && op.context.is_empty() && op.condition == Condition::None && !op.is_increment()
     }
 
-    /// Reads the missing contexts, and sends the writes whose context could be read. Also returns whether an ordered
-    /// group answered a read.
-    async fn send_with_contexts(&self, until: Instant) -> Result<(BatchWriteResult, bool), Error> {
+    /// Reads the missing contexts, and sends the writes whose context could be read.
+    async fn send_with_contexts(&self, until: Instant) -> Result<BatchWriteResult, Error> {
         let numbered = self.ops.iter().enumerate();
         let lacking = numbered.clone().filter(|(_, op)| self.needs_context(op));
         let last_writes: HashMap<&Bytes, usize> = lacking.map(|(place, op)| (&op.key, place)).collect();
@@ -388,7 +353,7 @@ impl<'a> BatchWrite<'a> {
         }
         let mut written = match sent.is_empty() {
             true => BatchWriteResult::default(),
-            false => self.send_ops(&sent, false, until).await?,
+            false => self.send_ops(&sent, until).await?,
         };
         let item = |(place, op)| {
             places[&sender(place, op)]
@@ -396,7 +361,7 @@ impl<'a> BatchWrite<'a> {
                 .and_then(|at| written.items[at].clone())
         };
         written.items = numbered.map(item).collect();
-        Ok((written, read.receipts.iter().any(|receipt| receipt.mode.is_ordered())))
+        Ok(written)
     }
 
     async fn read(&self, keys: &[Bytes], until: Instant) -> Result<BatchSiblingsResult, Error> {
@@ -412,19 +377,19 @@ impl<'a> BatchWrite<'a> {
         BatchSiblingsResult::from_wire(answer.map_err(FinalError::error)?, keys.len())
     }
 
-    async fn send_ops(&self, ops: &[WriteOp], ordered_only: bool, until: Instant) -> Result<BatchWriteResult, Error> {
+    async fn send_ops(&self, ops: &[WriteOp], until: Instant) -> Result<BatchWriteResult, Error> {
         let inner = &self.keyspace.client.inner;
         let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
         keys.iter().for_each(|key| drop(self.options.contexts.take(key)));
         let first = keys.first().cloned().unwrap_or_default();
+        let is_repeatable = !self.options.contexts.is_leaderless() || !ops.iter().any(WriteOp::is_increment);
         let send = |idempotency| {
             let request = v1::BatchWriteRequest {
                 keyspace: self.keyspace.name.clone(),
                 writes: ops.iter().cloned().map(Into::into).collect(),
-                idempotency: Some(idempotency),
+                idempotency: is_repeatable.then_some(idempotency),
                 session: self.options.token(),
                 write_quorum: self.options.write_quorum,
-                ordered_only,
             };
             inner.call(request, until)
         };

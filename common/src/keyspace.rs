@@ -1,12 +1,10 @@
 //! Keyspaces and their options. Validation rejects contradictory options and names both of them.
 
 mod alter;
-mod conversion;
 mod leaderless;
 mod scale;
 
 pub use alter::Alteration;
-pub use conversion::{OtherGroups, Resolution, siblings_remain};
 pub use scale::{PlannedMove, Scale, Scaling};
 
 use crate::key::{Partitioning, slot_of};

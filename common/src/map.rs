@@ -4,7 +4,6 @@
 //! in the groups' configurations, which change much more often. This module changes a copy of the map without I/O.
 //! [`crate::metadata::ClusterStore`] commits the changed copy to the metadata store.
 
-mod conversion;
 mod plan;
 mod scaling;
 
@@ -251,12 +250,6 @@ pub enum MapError {
          `fulcrum keyspace list` no longer shows the change"
     )]
     Altering(String),
-    /// The moves in progress belong to a change between an ordered mode and `leaderless`.
-    #[error(
-        "keyspace '{0}' moves its slots to change its mode; nothing was changed; to cancel that, run \
-         `fulcrum keyspace alter {0} --mode MODE` with the previous mode"
-    )]
-    Converting(String),
 }
 
 /// Nodes that should get no replicas of new groups.
@@ -405,10 +398,8 @@ impl ClusterMap {
 
     /// Returns the groups that [can hold transactions](Keyspace::may_hold_transactions).
     pub fn transactional_groups(&self) -> impl Iterator<Item = Participant> {
-        self.keyspaces.values().flat_map(|keyspace| {
-            let groups = self.participants_of(keyspace.id);
-            groups.filter(|at| keyspace.for_group(at.group).may_hold_transactions())
-        })
+        let keyspaces = self.keyspaces.values().filter(|found| found.may_hold_transactions());
+        keyspaces.flat_map(|keyspace| self.participants_of(keyspace.id))
     }
 
     /// Returns the groups of a keyspace in order, each paired with the keyspace's id.
@@ -541,7 +532,7 @@ impl ClusterMap {
         replicas.rotate_right(usize::try_from(group.prev().0 % places).unwrap_or(0));
         GroupConfiguration {
             replicas,
-            mode_change: (self.keyspace_of(group)).and_then(|found| found.for_group(group).alteration.mode_change),
+            mode_change: (self.keyspace_of(group)).and_then(|found| found.alteration.mode_change),
             ..GroupConfiguration::default()
         }
     }

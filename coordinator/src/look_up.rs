@@ -29,16 +29,8 @@ impl Coordinator {
         let map = self.map();
         let id = request.id;
         self.check_not_of_the_future(id)?;
-        // Decisions do not follow a slot into a leaderless group. Until the groups of the earlier mode are removed, the
-        // owner of the key's slot may therefore be unaware of a commit.
-        let keyspace = (request.first_written.as_ref()).and_then(|key| map.keyspace_by_name(&key.keyspace));
-        let owner_may_not_know = keyspace.is_some_and(|keyspace| !keyspace.alteration.other_groups.is_empty());
         match (&request.first_written, request.settle) {
-            (Some(key), true) if !verified || owner_may_not_know => self.settle(id, place(&map, key)?.0, until).await,
-            (Some(key), false) if owner_may_not_know => {
-                place(&map, key)?;
-                self.look_up_everywhere(id, until).await
-            }
+            (Some(key), true) if !verified => self.settle(id, place(&map, key)?.0, until).await,
             (Some(key), settle) => {
                 let (home, slot) = place(&map, key)?;
                 let cause = settle.then_some(AbortCause::Client);

@@ -5,7 +5,6 @@
 //! answers. If a node does not answer, the response names it instead of failing. Every change is recorded in the audit
 //! log. Responses contain only what the caller may see (module `visible`).
 
-mod altering;
 mod cluster_status;
 pub(crate) mod scaling;
 
@@ -291,12 +290,18 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::AlterKeyspaceRequest>,
     ) -> Result<Response<v1::Keyspace>, Status> {
         let until = until(&request, self.default_deadline);
-        let v1::AlterKeyspaceRequest { name, spec, .. } = request.get_ref();
-        let mut arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
-        if request.get_ref().resolve_by_last_writer {
-            arguments["resolve"] = "last-writer-wins".into();
-        }
-        let work = async { self.alter(request.get_ref(), until).await.map(Response::new) };
+        let v1::AlterKeyspaceRequest { name, spec } = request.get_ref();
+        let arguments = json!({"name": name, "spec": chosen(spec.as_ref())});
+        let work = async {
+            let spec = spec.clone().unwrap_or_default().into();
+            let begun = tokio::time::timeout_at(until, self.store.begin_alter(name, &spec)).await;
+            let begun = begun.map_err(|_| late())?.map_err(store_error)?;
+            self.wait_for_map(begun.version(), until).await;
+            let keyspace = begun.keyspace_by_name(name);
+            let keyspace = keyspace.ok_or_else(|| store_error(MapError::NoSuchKeyspace(name.clone()).into()))?;
+            let groups = begun.active_groups_of(keyspace.id);
+            Ok(Response::new(map::keyspace_to_wire(keyspace, groups)))
+        };
         self.audit
             .verb(&request, Verb::AlterKeyspace, arguments, Some(name), work)
             .await
@@ -346,7 +351,11 @@ impl v1::admin_server::Admin for AdminService {
     }
 
     async fn get_keyspace(&self, request: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
-        visible::sees(&Caller::of(&request)?, &request.get_ref().name)?;
+        // Any right is enough, because a client that only writes must know whether the keyspace is leaderless.
+        let caller = Caller::of(&request)?;
+        if !caller.knows(&request.get_ref().name) {
+            visible::sees(&caller, &request.get_ref().name)?;
+        }
         let (view, keyspace) = self.keyspace(&request.into_inner().name)?;
         Ok(Response::new(map::keyspace_to_wire(
             &keyspace,

@@ -3,7 +3,7 @@
 
 use fulcrum_common::metadata::{ClusterStore, StoreError};
 use fulcrum_common::routing::RoutingTable;
-use fulcrum_common::{Clock, ClusterMap, Keyspace};
+use fulcrum_common::{ClusterMap, Keyspace};
 use fulcrum_types::{KeyspaceId, MoveChange, MoveId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,35 +13,32 @@ use tokio::time::Instant;
 /// Pause before each step of a keyspace change. If the new mode does not support the old default consistency level, the
 /// pause gives other routers time to stop using that level.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
-/// How long the cluster map may seal a batch. Between two leaderless groups, no other driver replaces one that fails.
+/// How long the cluster map may seal a batch. In a leaderless keyspace, no other driver replaces one that fails.
 const SEAL_MAX: Duration = Duration::from_secs(3);
 
 /// When this router first saw each seal, by keyspace, move and round.
 type Seals = BTreeMap<(KeyspaceId, MoveId, u64), Instant>;
 
 /// Runs forever, and advances each keyspace change in progress by one step per iteration.
-pub(crate) async fn follow(table: Arc<RoutingTable>, store: ClusterStore, clock: Arc<dyn Clock>) {
+pub(crate) async fn follow(table: Arc<RoutingTable>, store: ClusterStore) {
     let mut seals = Seals::new();
     loop {
         let map = table.view().map.clone();
         tokio::time::sleep(STEP_PAUSE).await;
         seals = end_old_seals(&store, &table.view().map.clone(), &seals).await;
         for keyspace in map.keyspaces().values().filter(|keyspace| !keyspace.dropping) {
-            if let Err(error) = advance(&store, &map, keyspace, clock.now().wall_ms).await {
+            if let Err(error) = advance(&store, &map, keyspace).await {
                 tracing::debug!(keyspace = keyspace.name, %error, "cannot advance a pending keyspace change; retrying");
             }
         }
     }
 }
 
-async fn advance(store: &ClusterStore, map: &ClusterMap, keyspace: &Keyspace, now_ms: u64) -> Result<(), StoreError> {
-    if keyspace.alteration.becoming.is_none() || keyspace.scaling.current.is_some() {
+async fn advance(store: &ClusterStore, map: &ClusterMap, keyspace: &Keyspace) -> Result<(), StoreError> {
+    if keyspace.alteration.becoming.is_none() {
         return Ok(());
     }
-    match keyspace.is_converting() {
-        true => store.continue_conversion(&keyspace.name, now_ms).await.map(drop),
-        false => store.continue_alter(map, keyspace.id).await,
-    }
+    store.continue_alter(map, keyspace.id).await
 }
 
 /// Starts a new round in each move whose seal is older than [`SEAL_MAX`]. Returns the seals that `map` holds.
@@ -80,7 +77,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_seal_in_the_map_ends_if_its_driver_has_stopped() {
         let (cluster, clock) = (ClusterId::new("test").unwrap(), Arc::new(ManualClock::default()));
-        let metadata = EmbeddedMetadata::in_memory(cluster.clone(), clock.clone());
+        let metadata = EmbeddedMetadata::in_memory(cluster.clone(), clock);
         let store = ClusterStore::open(Arc::new(metadata), cluster).await.unwrap();
         let (node, ttl) = (NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60));
         store.register_node(NodeId(1), node, ttl).await.unwrap();
@@ -90,7 +87,7 @@ mod tests {
         let record = |map: &ClusterMap| map.keyspace(id).unwrap().scaling.current.clone().unwrap();
         let seal = MoveChange::Seal(Box::new(record(&map).remaining));
         let map = store.change_move(&map, id, MoveId(1), 0, &seal).await.unwrap();
-        tokio::spawn(follow(Arc::new(RoutingTable::new(map)), store.clone(), clock));
+        tokio::spawn(follow(Arc::new(RoutingTable::new(map)), store.clone()));
         for (wait, is_sealed) in [(SEAL_MAX, true), (Duration::from_secs(1), false)] {
             tokio::time::sleep(wait).await;
             assert_eq!(!record(&store.load_map().await.unwrap()).sealed.is_empty(), is_sealed);

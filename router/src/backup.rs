@@ -415,9 +415,6 @@ impl BackupService {
                 ));
                 continue;
             }
-            if !new.options.mode.is_ordered() {
-                return Ok(None);
-            }
             // A group outside the cut was not paused. If it adopted slots meanwhile, it may have committed transactions
             // that the snapshots hold only in part, although the source's snapshot still holds those slots.
             let may_have_adopted = |at: Participant| {

@@ -104,7 +104,6 @@ pub(crate) async fn get(
             passthrough: false,
             in_doubt: false,
             session: consistency.session.clone(),
-            ordered_only: false,
         }
     };
     let results = run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part).await;
@@ -154,7 +153,7 @@ pub(crate) async fn write(
     validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
     service.catch_up(map_seen(request.session.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
-    keyspace.check_batch(&ops, request.write_quorum, request.ordered_only)?;
+    keyspace.check_batch(&ops, request.write_quorum)?;
     let session: Option<SessionToken> = request.session.map(Into::into);
     let key: Option<IdempotencyKey> = request.idempotency.map(TryInto::try_into).transpose()?;
     // Issue the key here and not for each part, because a part that is split again must keep it.
@@ -169,7 +168,6 @@ pub(crate) async fn write(
         }]);
         RoutedRequest {
             session: session.clone(),
-            ordered_only: request.ordered_only,
             ..requests::write(keyspace.clone(), group, operation, until)
         }
     };

@@ -71,8 +71,6 @@ pub(crate) struct RoutedRequest {
     pub(crate) in_doubt: bool,
     /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
     pub(crate) session: Option<SessionToken>,
-    /// Whether the client forbids a `leaderless` group to apply the write.
-    pub(crate) ordered_only: bool,
 }
 
 /// Callback for the result of a request. It is called exactly once, with the original request and the result.
@@ -223,9 +221,8 @@ impl RoutedRequest {
     /// Rejects a request that the mode of its group cannot serve. Forbids retries of increments in a `leaderless`
     /// group, which would apply them again.
     fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
-        self.keyspace.check_operation(self.group, &self.operation)?;
-        self.keyspace.check_ordered_only(self.group, self.ordered_only)?;
-        if !self.keyspace.is_leaderless(self.group) || !self.operation.has_increment() {
+        self.keyspace.check_operation(&self.operation)?;
+        if !self.keyspace.is_leaderless() || !self.operation.has_increment() {
             return Ok(());
         }
         self.kind = RequestKind::Write { idempotent: false };

@@ -341,7 +341,6 @@ impl KvService {
             idempotency: write.idempotency,
             session: write.session,
             quorum: write.quorum,
-            ordered_only: write.ordered_only,
             until,
         };
         if let Some(coalesced) = coalescer.take_write(single, &self.dispatch.key_issuer) {

@@ -166,7 +166,7 @@ fn holds(table: &RoutingTable, request: &RoutedRequest, place: usize, claims: &C
     if claims.group != request.group {
         return Err(violated(ViolationReason::Group));
     }
-    let is_leaderless = request.keyspace.is_leaderless(request.group);
+    let is_leaderless = request.keyspace.is_leaderless();
     let found = match &request.operation {
         Operation::Read(read) if is_leaderless => with_options(table, request, claims, |options, claims| {
             quorum_read_claims(read, options, claims)
@@ -234,12 +234,12 @@ fn with_options(
     claims: &Claims,
     check: impl Fn(&KeyspaceOptions, &Claims) -> Option<ViolationReason>,
 ) -> Option<ViolationReason> {
-    let reason = check(request.keyspace.options_of(request.group), claims)?;
+    let reason = check(&request.keyspace.options, claims)?;
     let view = table.view();
     match view.map.keyspace(request.keyspace.id) {
         None => Some(reason),
         Some(_) if claims.map_version > view.map.version() => check(&KeyspaceOptions::of(Mode::Async, 1), claims),
-        Some(current) => check(current.options_of(request.group), claims),
+        Some(current) => check(&current.options, claims),
     }
 }
 

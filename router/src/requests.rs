@@ -28,7 +28,6 @@ pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -
         passthrough: true,
         in_doubt: false,
         session: consistency.session,
-        ordered_only: false,
     })
 }
 
@@ -44,12 +43,11 @@ pub(crate) fn write_one(
 
 /// Like [`write_one`], for a decoded write.
 pub(crate) fn write_alone(keyspace: &Arc<Keyspace>, decoded: SingleKeyWrite, until: Instant) -> RoutedRequest {
-    let (group, ordered_only) = (keyspace.group_of(&decoded.op.key), decoded.ordered_only);
+    let group = keyspace.group_of(&decoded.op.key);
     let (operation, session) = decoded.into_operation(group);
     RoutedRequest {
         passthrough: true,
         session,
-        ordered_only,
         ..write(keyspace.clone(), group, operation, until)
     }
 }
@@ -76,7 +74,6 @@ pub(crate) fn outcome(
         passthrough: false,
         in_doubt: false,
         session: None,
-        ordered_only: false,
     })
 }
 
@@ -93,7 +90,6 @@ pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operatio
         passthrough: false,
         in_doubt: false,
         session: None,
-        ordered_only: false,
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) async fn follow(drops: KeyspaceDrops) {
 
 /// Returns whether this router has removed the group.
 async fn remove(drops: &KeyspaceDrops, keyspace: &Arc<Keyspace>, group: GroupId) -> Result<bool, DropError> {
-    if keyspace.for_group(group).may_hold_transactions() {
+    if keyspace.may_hold_transactions() {
         let keyspace = keyspace.id;
         drops.check_resolved(Participant { keyspace, group }).await?;
     }

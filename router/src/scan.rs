@@ -197,7 +197,6 @@ impl Scan {
             passthrough: false,
             in_doubt: false,
             session: None,
-            ordered_only: false,
         };
         let answered = self.service.dispatch.ask(request, asked_by).await?;
         let (rows, complete) = match answered.answer {

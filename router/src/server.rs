@@ -284,7 +284,7 @@ async fn serve(
     };
     tokio::spawn(drops.clone().follow());
     tokio::spawn(crate::retired::follow(drops.clone()));
-    tokio::spawn(crate::alters::follow(table.clone(), store.clone(), clock.clone()));
+    tokio::spawn(crate::alters::follow(table.clone(), store.clone()));
     let coordinator = Coordinator::start(groups, table, cluster_clock.clone(), bounds, transactions);
     let transactions = TransactionsService::new(coordinator, audit.clone(), default_deadline, lifecycle.clone());
     let admin = AdminService {

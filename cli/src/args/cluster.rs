@@ -18,9 +18,8 @@ pub enum KeyspaceCommand {
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
-    /// command with the old values. A change to or from leaderless moves all slots into new groups.
+    /// command with the old values. A keyspace cannot change to or from leaderless: use export and import.
     #[command(after_help = "Examples:\n  fulcrum keyspace alter orders --mode raft\n  \
-                            fulcrum keyspace alter carts --mode sync --resolve last-writer-wins\n  \
                             fulcrum keyspace alter orders --replication-factor 5 --wait 1h")]
     Alter(KeyspaceAlterArgs),
     /// Change the number of shard groups of a keyspace while it serves requests
@@ -143,22 +142,9 @@ pub struct KeyspaceCreateArgs {
 pub struct KeyspaceAlterArgs {
     /// Name of the keyspace
     pub name: String,
-    /// Replication mode: sync, async, raft, paxos or leaderless
+    /// Replication mode: sync, async, raft or paxos
     #[arg(long, group = "change")]
     pub mode: Option<String>,
-    /// With a change to leaderless: what happens to concurrent writes (siblings, last_writer_wins or counter)
-    /// [default: siblings]
-    #[arg(long, requires = "mode")]
-    pub conflicts: Option<String>,
-    /// With a change to leaderless: replicas that must store a write [default: a majority]
-    #[arg(long, requires = "mode", value_name = "W")]
-    pub write_quorum: Option<u32>,
-    /// With a change to leaderless: replicas that must answer a session read [default: a majority]
-    #[arg(long, requires = "mode", value_name = "R")]
-    pub read_quorum: Option<u32>,
-    /// With a change from leaderless: keep the sibling with the highest timestamp, and permanently drop the others
-    #[arg(long, requires = "mode", value_name = "RULE", value_parser = ["last-writer-wins"])]
-    pub resolve: Option<String>,
     /// Replicas per shard group. An odd number in raft and paxos keyspaces
     #[arg(long, group = "change", value_name = "N")]
     pub replication_factor: Option<u32>,

@@ -111,8 +111,7 @@ pub async fn run(context: &Context, args: &ImportArgs) -> CommandResult {
     )
 }
 
-/// Returns how the keyspace stores the records. A token with only the write right cannot read the keyspace's options.
-/// The import then sends puts, which a keyspace of counters rejects.
+/// Returns how the keyspace stores the records. If the options cannot be read, the writes report the error.
 async fn loaded_values(client: &Client, args: &ImportArgs) -> Result<LoadedValues, CliError> {
     let found = client.admin().show_keyspace(&args.keyspace).await;
     let values = found.as_ref().map(|keyspace| LoadedValues::of(&keyspace.options));

@@ -5,7 +5,7 @@ use crate::args::{KeyspaceAlterArgs, KeyspaceCommand, KeyspaceCreateArgs};
 use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Table, number_of};
-use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec, Resolution};
+use fulcrum_client::{Admin, Error, KeyspaceInfo, KeyspaceSpec};
 use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::config::duration;
 use fulcrum_types::{GroupId, RequestError};
@@ -76,20 +76,13 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         replication_factor: args.replication_factor,
         default_level: args.default_level.clone(),
         min_in_sync: args.min_in_sync,
-        conflicts: args.conflicts.clone(),
-        write_quorum: args.write_quorum,
-        read_quorum: args.read_quorum,
         ..KeyspaceSpec::default()
-    };
-    let resolution = match args.resolve {
-        Some(_) => Resolution::LastWriterWins,
-        None => Resolution::Wait,
     };
     let admin = context.client().await?.admin();
     let what = format!("cannot change keyspace '{name}'");
     let before = admin.show_keyspace(name).await;
     let before = before.map_err(|error| CliError::client(&what, &error))?.options;
-    let begun = admin.alter_keyspace_resolving(name, spec, resolution).await;
+    let begun = admin.alter_keyspace(name, spec).await;
     let mut keyspace = begun.map_err(|error| CliError::change(&what, &error, LIST))?;
     warn_of(&before, keyspace.becoming.as_ref().unwrap_or(&keyspace.options));
     if let Some(target) = keyspace.becoming.take() {
@@ -116,17 +109,12 @@ fn warn_of(before: &KeyspaceOptions, after: &KeyspaceOptions) {
         ),
         ("min_in_sync", before.min_in_sync, after.min_in_sync),
     ];
-    // A leaderless keyspace has a write quorum instead of `min_in_sync`.
-    let compared = if after.mode.is_ordered() { 2 } else { 1 };
-    for (option, old, new) in numbers.into_iter().take(compared).filter(|(_, old, new)| new < old) {
+    for (option, old, new) in numbers.into_iter().filter(|(_, old, new)| new < old) {
         note(&format!(
             "warning: {option} drops from {old} to {new}, so writes may be stored on fewer replicas"
         ));
     }
     let (from, to) = (before.mode, after.mode);
-    if from.is_ordered() && !to.is_ordered() {
-        note("warning: a leaderless keyspace rejects transactions, conditions, watches and linearizable reads");
-    }
     if to.may_lose_writes() && !from.may_lose_writes() {
         note(
             "warning: an async keyspace can lose writes in a failover, and rejects transactions and linearizable reads",
@@ -155,8 +143,7 @@ fn unfinished(name: &str, waited: Duration) -> CliError {
     );
     let reason = format!(
         "the change is waiting for the metadata store or for out-of-sync replicas, or another command has superseded \
-         it (see `fulcrum status {name}`); a change to or from leaderless also waits for its slot moves (see \
-         `fulcrum move list {name}`)"
+         it (see `fulcrum status {name}`)"
     );
     CliError::change(what, &Error::Request(RequestError::Unfinished { reason }), LIST)
 }

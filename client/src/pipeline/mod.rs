@@ -15,11 +15,13 @@ mod lanes;
 mod runner;
 
 use crate::answer::{GetResult, SiblingsResult, WriteResult};
+use crate::causal::check_ordered;
 use crate::client::Client;
 use crate::error::{Error, UnfinishedWrite};
 use crate::identity::IdempotencyKeyGuard;
 use crate::keyspace::RequestOptions;
 use crate::retry::FinalError;
+use crate::write::Guess;
 use bytes::Bytes;
 use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::{Malformed, v1};
@@ -81,7 +83,7 @@ impl Pipeline {
         until: Instant,
     ) -> Result<PendingResponse<GetResult>, Error> {
         let subject = Subject::Get(request.key.clone());
-        let reply = self.submit(Op::Get(request), false, until).await?;
+        let reply = self.submit(Op::Get(request), Guess::None, until).await?;
         Ok(PendingResponse {
             reply,
             request: Some(RequestContext { options, subject }),
@@ -92,7 +94,7 @@ impl Pipeline {
     pub(crate) async fn write(
         &self,
         op: Op,
-        is_guessed: bool,
+        guess: Guess,
         key_guard: Arc<IdempotencyKeyGuard>,
         options: RequestOptions,
         until: Instant,
@@ -110,28 +112,23 @@ impl Pipeline {
             is_leaderless: false,
         });
         let is_put = matches!(op, Op::Put(_));
-        let reply = self.submit(op, is_guessed, until).await?;
+        let reply = self.submit(op, guess, until).await?;
         Ok(PendingResponse {
             reply,
             request: Some(RequestContext {
                 options,
-                subject: Subject::Write { write, is_put },
+                subject: Subject::Write { write, is_put, guess },
             }),
             finish: written,
         })
     }
 
-    async fn submit(
-        &self,
-        op: Op,
-        is_guessed: bool,
-        until: Instant,
-    ) -> Result<oneshot::Receiver<PipelineResult>, Error> {
+    async fn submit(&self, op: Op, guess: Guess, until: Instant) -> Result<oneshot::Receiver<PipelineResult>, Error> {
         let (reply, replied) = oneshot::channel();
         let lane = self.lanes.of(&op);
         let span = self.lanes.begin();
         let mut queued = Box::new(QueuedRequest::new(op, until, reply, span));
-        queued.is_guessed = is_guessed;
+        queued.guess = guess;
         let queued = match lane.try_send(queued) {
             Ok(()) => return Ok(replied),
             Err(mpsc::error::TrySendError::Full(queued) | mpsc::error::TrySendError::Closed(queued)) => queued,
@@ -167,6 +164,7 @@ enum Subject {
         /// pending at once.
         write: Box<UnfinishedWrite>,
         is_put: bool,
+        guess: Guess,
     },
 }
 
@@ -207,13 +205,21 @@ fn got(request: RequestContext, reply: Option<PipelineResult>) -> Result<GetResu
 }
 
 fn written(request: RequestContext, reply: Option<PipelineResult>) -> Result<WriteResult, Error> {
-    let Subject::Write { mut write, is_put } = request.subject else {
+    let Subject::Write {
+        mut write,
+        is_put,
+        guess,
+    } = request.subject
+    else {
         return Err(Malformed("internal error: a get was handled as a write".into()).into());
     };
     let reason = match reply {
         Some(Ok(EncodedResponse::Write(encoded))) => {
             let written = WriteResult::from_wire(decode(encoded)?, write.idempotency())?;
             request.options.observe_write(&write.key, is_put, &written);
+            if guess == Guess::Ordered {
+                check_ordered(&written.receipt)?;
+            }
             return Ok(written);
         }
         Some(Ok(_)) => "unexpected response type for a write".into(),

@@ -5,6 +5,7 @@ use crate::causal::is_wrong_guess;
 use crate::client::ClientInner;
 use crate::retry::{FinalError, Retries, RetryDecision};
 use crate::rpc;
+use crate::write::Guess;
 use fulcrum_common::budget::{Budget, Share};
 use fulcrum_common::in_flight_table::InFlightTable;
 use fulcrum_common::routing::AttemptError;
@@ -44,8 +45,7 @@ pub(super) struct QueuedRequest {
     until: Instant,
     reply: oneshot::Sender<PipelineResult>,
     retries: Retries,
-    /// Whether the client guessed the mode or the context of this write. See [`crate::causal`].
-    pub(super) is_guessed: bool,
+    pub(super) guess: Guess,
     /// The request's share of the lane's byte budget. Set when the lane accepts the request.
     share: Option<Share>,
     span: Span,
@@ -70,7 +70,7 @@ impl QueuedRequest {
             until,
             reply,
             retries,
-            is_guessed: false,
+            guess: Guess::None,
             share: None,
             span,
         }
@@ -273,6 +273,10 @@ impl Runner {
                 queued.expire(false);
                 continue;
             }
+            if queued.guess == Guess::UnknownContext {
+                self.resend(queued);
+                continue;
+            }
             self.next_id += 1;
             count += 1;
             queued.op.id = self.next_id;
@@ -315,7 +319,9 @@ impl Runner {
             && !asks_router
         {
             return match final_error {
-                FinalError::Rejected(error) if queued.is_guessed && is_wrong_guess(&error) => self.resend(queued),
+                FinalError::Rejected(error) if queued.guess == Guess::KnownContext && is_wrong_guess(&error) => {
+                    self.resend(queued)
+                }
                 final_error => queued.reply(Err(final_error)),
             };
         }
@@ -326,7 +332,7 @@ impl Runner {
         self.paused.push((at, queued));
     }
 
-    /// Sends a write again without a guess, outside the lane. The write keeps its share of the lane's byte budget.
+    /// Reads the context of a write and sends it, outside the lane. The write keeps its share of the lane's byte budget.
     fn resend(&self, mut queued: Box<QueuedRequest>) {
         let Some(op) = queued.op.op.take() else { return };
         let (inner, resending) = (self.inner.clone(), self.resending.clone());

@@ -1,7 +1,6 @@
-//! Tests which causal context a put gets if its caller supplies none, while the keyspace changes its mode.
+//! Tests which causal context a put gets if its caller supplies none.
 
 use crate::support::connected;
-use fulcrum_types::{Mutation, WriteOp, WriteOutcome};
 
 #[tokio::test]
 async fn a_put_reads_its_context_only_if_the_client_knows_none() {
@@ -10,10 +9,10 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
         let pipeline = client.pipeline();
         // Each step has the mode, the key, the context that the server accepts, and the number of requests.
         for (is_leaderless, key, context, requests) in [
-            (false, "a", "", 1),
-            (true, "a", "read 1", 3),
-            (true, "a", "write 2", 1),
-            (true, "b", "read 2", if is_pipelined { 3 } else { 2 }),
+            (true, "a", "read 1", 2),
+            (true, "a", "write 1", 1),
+            (true, "b", "read 2", 2),
+            // An ordered keyspace has replaced the leaderless one.
             (false, "a", "", 3),
             (false, "b", "", 1),
         ] {
@@ -31,13 +30,19 @@ async fn a_put_reads_its_context_only_if_the_client_knows_none() {
 }
 
 #[tokio::test]
-async fn a_batch_repeats_a_delete_whose_key_became_leaderless_after_the_read() {
-    let (fake, client) = connected().await;
-    let delete = WriteOp::new("a", Mutation::Delete);
-    let written = client.keyspace("k").batch_write([delete]).await.unwrap();
-    assert!(matches!(
-        written.items[..],
-        [Ok(WriteOutcome::Stored { siblings: 0, .. })]
-    ));
-    assert_eq!(fake.with(|state| state.contexts.clone()), ["", "read"]);
+async fn a_put_fails_if_a_leaderless_keyspace_has_replaced_the_ordered_one() {
+    for is_pipelined in [false, true] {
+        let (fake, client) = connected().await;
+        let (keyspace, pipeline) = (client.keyspace("k"), client.pipeline());
+        keyspace.put("a", "1").await.unwrap();
+        fake.with(|state| state.is_leaderless = true);
+        let written = match is_pipelined {
+            true => keyspace.put("a", "2").submit(&pipeline).await.unwrap().await,
+            false => keyspace.put("a", "2").await,
+        };
+        let error = written.unwrap_err().to_string();
+        assert!(error.contains("created again as leaderless"), "{error}");
+        keyspace.put("a", "2").await.unwrap();
+        assert_ne!(fake.with(|state| state.contexts.pop()).unwrap(), "");
+    }
 }

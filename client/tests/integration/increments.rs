@@ -29,7 +29,7 @@ async fn a_leaderless_increment_is_retried_only_if_it_was_not_applied() {
     for is_pipelined in IS_PIPELINED {
         let (fake, client) = connected().await;
         fake.with(|state| state.is_leaderless = true);
-        // The client learns the mode during the first increment, and knows it before the second.
+        // The client asks for the mode before the first increment.
         for expected in [1, 2] {
             fake.react([Reaction::Refuse(RequestError::Overloaded), Reaction::Lose]);
             let error = add(&client, is_pipelined).await.unwrap_err();
@@ -44,30 +44,19 @@ async fn a_leaderless_increment_is_retried_only_if_it_was_not_applied() {
 }
 
 #[tokio::test]
-async fn retries_resume_after_a_change_to_an_ordered_mode() {
-    let (fake, client) = connected().await;
-    for is_leaderless in [true, false] {
-        fake.with(|state| state.is_leaderless = is_leaderless);
-        add(&client, false).await.unwrap();
-    }
-    fake.react([Reaction::Lose]);
-    assert_eq!(add(&client, false).await.unwrap().counter(), Some(3));
-}
-
-#[tokio::test]
 async fn a_smart_client_does_not_send_a_lost_increment_to_another_server() {
     for is_pipelined in IS_PIPELINED {
         let servers = [FakeServer::new(99), FakeServer::new(1), FakeServer::new(2)];
         let nodes = [(1, servers[1].start().await), (2, servers[2].start().await)];
-        servers[0].publish(1, &nodes, 1);
         for server in &servers {
             server.with(|state| state.is_leaderless = true);
             server.react([Reaction::Lose]);
         }
+        servers[0].publish(1, &nodes, 1);
         let router = servers[0].start().await.to_string();
         let client = Client::connect_smart(Config::new(router)).await.unwrap();
         assert!(matches!(add(&client, is_pipelined).await, Err(Error::Unknown { .. })));
         let counters = servers.map(|server| server.with(|state| state.counter));
-        assert_eq!(counters, [0, 1, 0]);
+        assert!(matches!(counters, [0, 1, 0] | [0, 0, 1]), "{counters:?}");
     }
 }

@@ -6,8 +6,12 @@
 //! [`Keyspace::begin_alter`] records the new options. Routers then call [`Keyspace::continue_alter`] until the change
 //! is complete. The cluster map holds all state, so any router can continue after a crash.
 
-use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, OtherGroups, Resolution, value};
+use super::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError, value};
 use fulcrum_types::{GroupConfiguration, Level, Mode, ModeChange};
+
+/// The advice for an option that is fixed when the keyspace is created.
+const COPY_INSTEAD: &str = "nothing was changed; create another keyspace, and copy the keys with `fulcrum export` and \
+                            `fulcrum import`";
 
 /// The state of a keyspace's option changes: the change in progress, if any, and earlier mode changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,16 +22,21 @@ pub struct Alteration {
     pub initial_mode: Option<Mode>,
     /// The last mode change that the groups were asked to make.
     pub mode_change: Option<ModeChange>,
-    /// Set while the keyspace changes between an ordered mode and `leaderless`.
-    pub conversion: Option<Resolution>,
-    /// The groups that do not have the keyspace's options. During a conversion, the last entry is its ordered side.
-    pub other_groups: Vec<OtherGroups>,
 }
 
 impl KeyspaceSpec {
     /// Returns `current` with the options of this spec applied. If the spec omits an option and `current` has the
     /// default value for it, the option takes the default for the new mode and replication factor.
     fn applied_to(&self, current: &KeyspaceOptions) -> Result<KeyspaceOptions, OptionsError> {
+        let is_other_kind = |mode: Mode| mode.is_ordered() != current.mode.is_ordered();
+        if self
+            .mode
+            .as_ref()
+            .is_some_and(|mode| mode.parse().is_ok_and(is_other_kind))
+        {
+            let reason = format!("a keyspace cannot change to or from leaderless; {COPY_INSTEAD}");
+            return Err(value("mode", reason));
+        }
         let changeable = KeyspaceSpec {
             mode: self.mode.clone(),
             replication_factor: self.replication_factor,
@@ -37,7 +46,6 @@ impl KeyspaceSpec {
         };
         if *self != changeable {
             let reason = "only mode, replication_factor, default_level and min_in_sync can be changed; \
-                          conflicts and quorums can be set only with a change to leaderless; \
                           `fulcrum keyspace scale` changes the number of groups";
             return Err(value("options", reason));
         }
@@ -56,8 +64,7 @@ impl KeyspaceSpec {
         .resolve()?;
         // Earlier writes may be on only W of the old replicas. Other numbers would let quorum reads miss them.
         if !current.mode.is_ordered() && chosen.replication_factor != current.replication_factor {
-            let reason = "a leaderless keyspace keeps its replication factor and its quorums; change to an ordered \
-                          mode and back to set them";
+            let reason = format!("a leaderless keyspace keeps its replication factor and its quorums; {COPY_INSTEAD}");
             return Err(value("replication_factor", reason));
         }
         let options = KeyspaceOptions {
@@ -91,10 +98,7 @@ impl Keyspace {
     /// no new transactions, but it finishes the earlier ones and reports their outcomes.
     #[must_use]
     pub fn may_hold_transactions(&self) -> bool {
-        let may_hold = |other: &OtherGroups| other.options.mode.is_strict() || other.mode_change.is_some();
-        self.options.mode.is_strict()
-            || self.alteration.mode_change.is_some()
-            || self.alteration.other_groups.iter().any(may_hold)
+        self.options.mode.is_strict() || self.alteration.mode_change.is_some()
     }
 
     /// The mode that the groups have or are changing to.
@@ -139,7 +143,7 @@ impl Keyspace {
     /// Takes the next step of the change in progress, if the configurations of the groups allow it. Returns whether the
     /// keyspace has changed.
     pub fn continue_alter(&mut self, groups: &[GroupConfiguration]) -> bool {
-        let Some(target) = self.alteration.becoming.clone().filter(|_| !self.is_converting()) else {
+        let Some(target) = self.alteration.becoming.clone() else {
             return false;
         };
         let from = self.requested_mode();
@@ -294,6 +298,18 @@ mod tests {
         assert_eq!(k.options, KeyspaceOptions::of(Mode::Raft, 5));
         alter(&mut k, |spec| spec.replication_factor = Some(3)).unwrap();
         assert_eq!(k, keyspace(Mode::Raft));
+    }
+
+    #[test]
+    fn a_change_to_or_from_leaderless_is_rejected_and_names_export_and_import() {
+        for ordered in [Mode::Sync, Mode::Async, Mode::Raft, Mode::Paxos] {
+            for (from, to) in [(ordered, Mode::Leaderless), (Mode::Leaderless, ordered)] {
+                let mut k = keyspace(from);
+                let error = change_mode(&mut k, &to.to_string()).unwrap_err();
+                assert!(error.contains("`fulcrum export` and `fulcrum import`"), "{error}");
+                assert_eq!(k, keyspace(from));
+            }
+        }
     }
 
     #[test]

@@ -1,6 +1,4 @@
-//! The options of `leaderless` keyspaces, and the requests that each kind of group accepts.
-//!
-//! A keyspace has ordered and leaderless groups while it changes its mode. Callers therefore ask about one group.
+//! The options of `leaderless` keyspaces, and the requests that each kind of keyspace accepts.
 
 use super::{Keyspace, KeyspaceOptions, OptionsError, contradiction, value};
 use crate::map::ClusterMap;
@@ -60,34 +58,24 @@ impl KeyspaceOptions {
 }
 
 impl Keyspace {
-    /// Whether the keyspace has `leaderless` groups, or is about to get some.
+    /// Whether the mode is `leaderless`. This never changes.
     #[must_use]
-    pub fn has_leaderless_groups(&self) -> bool {
-        !self.options.mode.is_ordered() || self.is_converting()
+    pub fn is_leaderless(&self) -> bool {
+        !self.options.mode.is_ordered()
     }
 
-    /// The options that decide which requests a group accepts. During a mode change, these are the leaderless ones.
-    fn rules_of(&self, group: GroupId) -> &KeyspaceOptions {
-        match self.options.mode.is_ordered() {
-            true => self.options_of(group),
-            false => &self.options,
-        }
-    }
-
-    /// Checks that the mode has everything that an operation uses. The group itself checks the level. During a change
-    /// to or from `leaderless`, the rules of that mode apply to all groups, except that they finish their transactions.
+    /// Checks that the mode has everything that an operation uses. The group itself checks the level.
     ///
     /// # Errors
     /// Names the feature, and the modes or options that have it.
-    pub fn check_operation(&self, group: GroupId, operation: &Operation) -> Result<(), RequestError> {
+    pub fn check_operation(&self, operation: &Operation) -> Result<(), RequestError> {
         match operation {
-            Operation::Read(read) => self.check_read(group, read),
-            Operation::Write(requests) => requests.iter().try_for_each(|request| {
-                let mut ops = request.ops.iter();
-                ops.try_for_each(|op| self.check_write(group, op, request.quorum))
-            }),
-            Operation::Outcome { .. } if !self.options.mode.is_ordered() => Err(needs_order(Feature::OutcomeLookups)),
-            Operation::Transaction(_) if self.is_leaderless(group) => Err(RequestError::NoTransactions {
+            Operation::Read(read) => self.check_read(read),
+            Operation::Write(requests) => requests
+                .iter()
+                .try_for_each(|one| self.check_batch(&one.ops, one.quorum)),
+            Operation::Outcome { .. } if self.is_leaderless() => Err(needs_order(Feature::OutcomeLookups)),
+            Operation::Transaction(_) if self.is_leaderless() => Err(RequestError::NoTransactions {
                 keyspace: self.name.clone(),
                 mode: Mode::Leaderless,
             }),
@@ -99,8 +87,8 @@ impl Keyspace {
     ///
     /// # Errors
     /// Names the feature, and the modes or options that have it.
-    pub fn check_write(&self, group: GroupId, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
-        let options = self.rules_of(group);
+    pub fn check_write(&self, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
+        let options = &self.options;
         if options.mode.is_ordered() {
             self.reject_if(!op.context.is_empty(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);
@@ -124,40 +112,15 @@ impl Keyspace {
     /// Checks all writes of a batch, so that no group applies a part of an invalid one.
     ///
     /// # Errors
-    /// See [`Self::check_write`] and [`Self::check_ordered_only`].
-    pub fn check_batch(&self, ops: &[WriteOp], quorum: u32, ordered_only: bool) -> Result<(), RequestError> {
-        // This spares the writes of ordered keyspaces a second hash of their keys.
-        let is_plain = quorum == 0 && ops.iter().all(|op| op.context.is_empty());
-        if is_plain && !self.has_leaderless_groups() {
-            return Ok(());
-        }
-        ops.iter().try_for_each(|op| {
-            let group = self.group_of(&op.key);
-            self.check_write(group, op, quorum)?;
-            self.check_ordered_only(group, ordered_only)
-        })
+    /// See [`Self::check_write`].
+    pub fn check_batch(&self, ops: &[WriteOp], quorum: u32) -> Result<(), RequestError> {
+        ops.iter().try_for_each(|op| self.check_write(op, quorum))
     }
 
-    /// Checks the field `ordered_only` of a write to `group`.
-    ///
-    /// # Errors
-    /// The field is set and the group is leaderless.
-    pub fn check_ordered_only(&self, group: GroupId, ordered_only: bool) -> Result<(), RequestError> {
-        match ordered_only && self.is_leaderless(group) {
-            true => Err(needs_order(Feature::OrderedWrites)),
-            false => Ok(()),
-        }
-    }
-
-    fn check_read(&self, group: GroupId, read: &ReadRequest) -> Result<(), RequestError> {
-        let options = self.rules_of(group);
+    fn check_read(&self, read: &ReadRequest) -> Result<(), RequestError> {
+        let options = &self.options;
         match read.query {
             _ if options.mode.is_ordered() => self.reject_if(read.quorum != 0, Feature::Quorums),
-            // An ordered group could serve this read, but its key can move to a leaderless group at any time.
-            _ if read.level == Level::Linearizable && read.acceptable.is_empty() && !self.is_leaderless(group) => {
-                let (level, mode) = (read.level, options.mode);
-                Err(RequestError::IllegalLevel { level, mode })
-            }
             Query::Current { .. } | Query::Changes(_) => Err(needs_order(Feature::Watches)),
             Query::Get { .. } | Query::Scan { .. } => {
                 options.check_quorum("read_quorum", read.quorum, options.read_quorum_at(read.level))
@@ -165,10 +128,9 @@ impl Keyspace {
         }
     }
 
-    /// Rejects a feature of `leaderless` at an ordered group. During a mode change, the group ignores the feature
-    /// instead, because a client cannot know which kind of group owns its key.
+    /// Rejects a feature of `leaderless` in an ordered keyspace.
     fn reject_if(&self, is_used: bool, feature: Feature) -> Result<(), RequestError> {
-        if !is_used || self.has_leaderless_groups() {
+        if !is_used {
             return Ok(());
         }
         let mode = self.options.mode;
@@ -185,8 +147,7 @@ impl ClusterMap {
     /// Whether the group exists and [is leaderless](Keyspace::is_leaderless).
     #[must_use]
     pub fn is_leaderless(&self, group: GroupId) -> bool {
-        self.keyspace_of(group)
-            .is_some_and(|keyspace| keyspace.is_leaderless(group))
+        self.keyspace_of(group).is_some_and(|keyspace| keyspace.is_leaderless())
     }
 }
 

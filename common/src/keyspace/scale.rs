@@ -116,11 +116,17 @@ impl Keyspace {
         Some(MoveAssignment {
             source_slots: self.slots.set_of(record.from),
             destination_slots: self.slots.set_of(record.to),
-            may_lose_writes: self.options_of(record.from).mode.may_lose_writes(),
-            from_leaderless: self.is_leaderless(record.from),
-            to_leaderless: self.is_leaderless(record.to),
+            may_lose_writes: self.options.mode.may_lose_writes(),
+            is_leaderless: self.is_leaderless(),
             record,
         })
+    }
+
+    /// The slots that a leaderless group serves: those that the map assigns to it and has not sealed.
+    #[must_use]
+    pub fn served_slots(&self, group: GroupId) -> SlotSet {
+        let sealed = self.scaling.current.as_ref().map(|record| record.sealed);
+        self.slots.set_of(group) - sealed.unwrap_or_default()
     }
 
     /// Applies a driver's change to the move in progress. `groups` lists the groups that are not retired. Returns
@@ -178,7 +184,7 @@ impl Keyspace {
             .iter()
             .partition(|group| self.slots.set_of(**group).is_empty() && !awaits_slots(**group));
         scaling.retired.extend(retired);
-        if scale.moves.is_empty() && self.alteration.conversion.is_none() {
+        if scale.moves.is_empty() {
             self.options.groups = kept.len() as u32;
             scaling.uneven = scale.cancelled && (scaling.uneven || scale.slots_moved > 0);
         }

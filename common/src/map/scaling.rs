@@ -55,9 +55,6 @@ impl ClusterMap {
         };
         wanted.validate()?;
         let running = keyspace.scaling.running();
-        if keyspace.is_converting() {
-            return Err(MapError::Altering(keyspace.name));
-        }
         if running.is_some_and(|scale| scale.to_groups == request.groups && !scale.cancelled) {
             return Ok(None);
         }
@@ -78,12 +75,7 @@ impl ClusterMap {
     }
 
     /// Adds `count` groups without slots, if the limits and the live nodes allow it.
-    pub(super) fn add_empty_groups(
-        &mut self,
-        keyspace: &Keyspace,
-        count: usize,
-        unfit: &Unfit,
-    ) -> Result<Vec<GroupId>, MapError> {
+    fn add_empty_groups(&mut self, keyspace: &Keyspace, count: usize, unfit: &Unfit) -> Result<Vec<GroupId>, MapError> {
         if count == 0 {
             return Ok(Vec::new());
         }
@@ -104,7 +96,7 @@ impl ClusterMap {
         );
         let advice = "retry when the retired groups are removed, which takes the idempotency_retention";
         check(what, present.count(), MAX_GROUPS_WITH_RETIRED, advice)?;
-        let replication_factor = keyspace.target().replication_factor;
+        let replication_factor = keyspace.options.replication_factor;
         let nodes = self.loads(unfit).values().filter(|load| !load.unfit).count();
         if nodes < replication_factor as usize {
             return Err(MapError::TooFewLiveNodes {
@@ -143,7 +135,6 @@ impl ClusterMap {
             return false;
         }
         keyspace.scaling.last_moves.remove(&group);
-        keyspace.alteration.remove_group(group);
         self.groups.remove(&group);
         self.note_drained(group);
         true
@@ -154,7 +145,7 @@ impl ClusterMap {
     pub(super) fn restart_move_of(&mut self, keyspace: KeyspaceId, group: GroupId) {
         let takes_part = |found: &Arc<Keyspace>| {
             let mut parties = found.scaling.current.iter().flat_map(|record| [record.from, record.to]);
-            found.is_leaderless(group) && parties.any(|party| party == group)
+            found.is_leaderless() && parties.any(|party| party == group)
         };
         if self.keyspace(keyspace).is_some_and(takes_part)
             && let Some(found) = self.keyspace_mut(keyspace)
@@ -172,7 +163,7 @@ impl ClusterMap {
 
 impl Keyspace {
     /// Records a scale and starts its first move.
-    pub(super) fn start_scale(&mut self, request: &ScaleRequest, moves: Vec<PlannedMove>) {
+    fn start_scale(&mut self, request: &ScaleRequest, moves: Vec<PlannedMove>) {
         self.scaling.scale = Some(Scale {
             first_move: self.scaling.newest_move.next(),
             from_groups: self.options.groups,

@@ -18,6 +18,29 @@ fn map(nodes: u64) -> ClusterMap {
 }
 
 #[test]
+fn another_replica_of_a_leaderless_group_ends_the_seal_and_repeats_the_move() {
+    use fulcrum_types::{Mode, MoveChange};
+    let mut map = ClusterMap::new(ClusterId::new("test").unwrap());
+    map.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+    let id = map.add_keyspace("a", KeyspaceOptions::of(Mode::Leaderless, 1)).unwrap();
+    let request = ScaleRequest {
+        groups: 9,
+        ..ScaleRequest::default()
+    };
+    map.begin_scale(id, &request).unwrap();
+    let record = |map: &ClusterMap| map.keyspaces[&id].scaling.current.clone().unwrap();
+    let first = record(&map);
+    let served = |map: &ClusterMap| map.keyspaces[&id].served_slots(first.from) & first.remaining;
+    assert!(map.change_move(id, first.id, 0, &MoveChange::Seal(Box::new(first.remaining))));
+    assert!(served(&map).is_empty());
+    map.set_replicas(first.from, vec![NodeId(2)]);
+    assert_eq!(served(&map), first.remaining);
+    assert!(map.change_move(id, first.id, record(&map).round, &MoveChange::Finish));
+    let second = record(&map);
+    assert_eq!((second.id, second.remaining), (first.id.next(), first.remaining));
+}
+
+#[test]
 fn every_key_of_a_new_keyspace_has_a_group() {
     let mut map = map(5);
     let id = map.add_keyspace("users", KeyspaceOptions::default()).unwrap();

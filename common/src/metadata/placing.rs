@@ -263,11 +263,11 @@ fn fill(
             });
         }
         let entry = GroupEntry {
-            wanted: keyspace.for_group(*id).target().replication_factor as usize,
+            wanted: keyspace.target().replication_factor as usize,
             placed: group.replicas.clone(),
             configuration,
             moving: keyspace.scaling.current.is_some(),
-            write_quorum: Some(keyspace.options_of(*id).write_quorum as usize).filter(|_| keyspace.is_leaderless(*id)),
+            write_quorum: Some(keyspace.options.write_quorum as usize).filter(|_| keyspace.is_leaderless()),
         };
         cluster_state.groups.insert(*id, entry);
     }

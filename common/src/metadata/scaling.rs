@@ -55,9 +55,6 @@ impl ClusterStore {
     pub async fn cancel_scale(&self, name: &str) -> Result<Arc<ClusterMap>, StoreError> {
         let change = |map: &mut ClusterMap, _: &mut Vec<Op>| {
             let id = id_of(map, name)?;
-            if map.keyspace(id).is_some_and(|keyspace| keyspace.is_converting()) {
-                return Err(MapError::Converting(name.to_owned()).into());
-            }
             Ok(map.cancel_scale(id).then_some(()))
         };
         Ok(self.change_map(change).await?.1)
@@ -96,7 +93,7 @@ impl ClusterStore {
     }
 }
 
-pub(super) fn id_of(map: &ClusterMap, name: &str) -> Result<KeyspaceId, MapError> {
+fn id_of(map: &ClusterMap, name: &str) -> Result<KeyspaceId, MapError> {
     let found = map.keyspace_by_name(name).map(|keyspace| keyspace.id);
     found.ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()))
 }

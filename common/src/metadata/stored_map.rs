@@ -13,7 +13,7 @@ use super::cluster_store::StoreError;
 use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe};
 use super::stored_scaling::ScalingV1;
 use super::{KeyValue, Op};
-use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, OtherGroups, Resolution, Scaling, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
@@ -65,41 +65,6 @@ struct PartV1 {
     mode_change: Option<ModeChangeV1>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scaling: Option<ScalingV1>,
-    /// Set during a conversion. `true` if the last writer wins among siblings.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    conversion_drops_siblings: Option<bool>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    other_groups: Vec<OtherGroupsV1>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct OtherGroupsV1 {
-    groups: Vec<u64>,
-    options: OptionsV1,
-    initial_mode: Option<String>,
-    mode_change: Option<ModeChangeV1>,
-}
-
-impl OtherGroupsV1 {
-    fn of(other: &OtherGroups) -> Self {
-        Self {
-            groups: other.groups.iter().map(|group| group.0).collect(),
-            options: options_v1(&other.options),
-            initial_mode: other.initial_mode.map(|mode| mode.to_string()),
-            mode_change: other.mode_change.map(ModeChangeV1::of),
-        }
-    }
-
-    fn decode(self, key: &str) -> Result<OtherGroups, StoreError> {
-        let initial_mode = self.initial_mode.map(|mode| mode.parse()).transpose();
-        Ok(OtherGroups {
-            groups: self.groups.into_iter().map(GroupId).collect(),
-            options: options_from(key, self.options)?,
-            initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
-            mode_change: self.mode_change.map(|change| change.decode(key)).transpose()?,
-        })
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -401,11 +366,6 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         initial_mode: keyspace.alteration.initial_mode.map(|mode| mode.to_string()),
         mode_change: keyspace.alteration.mode_change.map(ModeChangeV1::of),
         scaling: was_scaled.then(|| ScalingV1::of(&keyspace.scaling)),
-        conversion_drops_siblings: keyspace
-            .alteration
-            .conversion
-            .map(|how| how == Resolution::LastWriterWins),
-        other_groups: keyspace.alteration.other_groups.iter().map(OtherGroupsV1::of).collect(),
     };
     encode(key, &part)
 }
@@ -427,7 +387,6 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
         )
     })?;
     let initial_mode = stored.initial_mode.map(|mode| mode.parse()).transpose();
-    let other_groups = stored.other_groups.into_iter().map(|other| other.decode(key));
     let keyspace = Keyspace {
         id,
         name: stored.name,
@@ -438,11 +397,6 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
             becoming: stored.becoming.map(|options| options_from(key, options)).transpose()?,
             initial_mode: initial_mode.map_err(|error| corrupt(key, error))?,
             mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
-            conversion: stored.conversion_drops_siblings.map(|drops| match drops {
-                true => Resolution::LastWriterWins,
-                false => Resolution::Wait,
-            }),
-            other_groups: other_groups.collect::<Result<_, _>>()?,
         },
         scaling: stored.scaling.map(ScalingV1::decode).unwrap_or_default(),
     };

@@ -53,14 +53,13 @@ impl RoutingView {
         self.primaries.get(&group).copied()
     }
 
-    /// Returns the node that runs the driver of a keyspace's move. A primary is preferred, because it fails over.
+    /// Returns the node that runs the driver of a keyspace's move. In an ordered keyspace, that is the source's primary.
     #[must_use]
     pub fn driver_of(&self, keyspace: &Keyspace) -> Option<NodeId> {
         let record = keyspace.scaling.current.as_ref()?;
-        let mut groups = [record.from, record.to].into_iter();
-        match groups.find(|group| !keyspace.is_leaderless(*group)) {
-            Some(ordered) => self.primary(ordered).map(|primary| primary.node),
-            None => self.map.replicas(record.from).first().copied(),
+        match keyspace.is_leaderless() {
+            true => self.map.replicas(record.from).first().copied(),
+            false => self.primary(record.from).map(|primary| primary.node),
         }
     }
 }

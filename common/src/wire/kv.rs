@@ -23,8 +23,6 @@ pub struct SingleKeyWrite {
     pub session: Option<SessionToken>,
     /// See [`WriteRequest::quorum`].
     pub quorum: u32,
-    /// Whether only an ordered group may apply the write.
-    pub ordered_only: bool,
 }
 
 impl SingleKeyWrite {
@@ -34,7 +32,7 @@ impl SingleKeyWrite {
     /// Names the limit or the feature.
     pub fn check(&self, keyspace: &Keyspace) -> Result<(), RequestError> {
         validate_write(&self.op)?;
-        keyspace.check_batch(std::slice::from_ref(&self.op), self.quorum, self.ordered_only)
+        keyspace.check_write(&self.op, self.quorum)
     }
 
     /// Returns the operation for the key's group, and the session.
@@ -65,7 +63,6 @@ impl TryFrom<v1::PutRequest> for SingleKeyWrite {
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
             session: wire.session.map(Into::into),
             quorum: wire.write_quorum,
-            ordered_only: wire.ordered_only,
         })
     }
 }
@@ -84,7 +81,6 @@ impl TryFrom<v1::DeleteRequest> for SingleKeyWrite {
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
             session: wire.session.map(Into::into),
             quorum: wire.write_quorum,
-            ordered_only: wire.ordered_only,
         })
     }
 }
@@ -98,7 +94,6 @@ impl TryFrom<v1::IncrementRequest> for SingleKeyWrite {
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
             session: wire.session.map(Into::into),
             quorum: wire.write_quorum,
-            ordered_only: wire.ordered_only,
         })
     }
 }

@@ -3,7 +3,7 @@
 use super::leaderless::conflicts;
 use super::types::{fsync, millis, mode};
 use super::{Malformed, v1};
-use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, KeyspaceSpec, OtherGroups, Scale, Scaling, Timing};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, KeyspaceSpec, Scale, Scaling, Timing};
 use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
 use crate::routing::{Primary, RoutingView};
 use fulcrum_types::{Epoch, GroupId, KeyspaceId, MapVersion, MoveId, NodeId, SlotMove};
@@ -164,12 +164,6 @@ pub fn view_to_wire(view: &RoutingView) -> v1::ClusterMap {
             from: record.from.0,
             to: record.to.0,
         }),
-        other_groups: (keyspace.alteration.other_groups.iter())
-            .map(|other| m::OtherGroups {
-                groups: other.groups.iter().map(|group| group.0).collect(),
-                options: Some((&other.options).into()),
-            })
-            .collect(),
     });
     let groups = map.groups().iter().map(|(id, group)| {
         let primary = view.primary(*id);
@@ -240,23 +234,13 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         to: GroupId(moving.to),
         ..SlotMove::default()
     });
-    let mut alteration = Alteration::default();
-    for other in wire.other_groups {
-        let options = other
-            .options
-            .ok_or_else(|| Malformed::missing("other_groups.options"))?;
-        let groups = other.groups.into_iter().map(GroupId).collect();
-        alteration
-            .other_groups
-            .push(OtherGroups::new(groups, options.try_into()?));
-    }
     Ok(Keyspace {
         id: KeyspaceId(wire.id),
         name: wire.name,
         options: options.try_into()?,
         slots: slots.ok_or_else(|| Malformed("keyspace.slots must contain one group for each slot".into()))?,
         dropping: false,
-        alteration,
+        alteration: Alteration::default(),
         scaling: Scaling {
             current,
             ..Scaling::default()

@@ -47,8 +47,6 @@ pub enum Feature {
     CausalContexts,
     /// Requests with their own `read_quorum` or `write_quorum`.
     Quorums,
-    /// Writes with `ordered_only`.
-    OrderedWrites,
 }
 
 /// When replicas flush acknowledged writes to disk.
@@ -239,13 +237,12 @@ impl FromStr for Conflicts {
 
 impl Feature {
     /// All features.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 5] = [
         Self::Conditions,
         Self::Watches,
         Self::OutcomeLookups,
         Self::CausalContexts,
         Self::Quorums,
-        Self::OrderedWrites,
     ];
 
     /// The feature's name in errors.
@@ -257,7 +254,6 @@ impl Feature {
             Feature::OutcomeLookups => "outcome lookups",
             Feature::CausalContexts => "causal contexts",
             Feature::Quorums => "quorums",
-            Feature::OrderedWrites => "ordered writes",
         }
     }
 

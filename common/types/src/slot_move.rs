@@ -327,8 +327,6 @@ pub struct MoveAssignment {
     pub destination_slots: SlotSet,
     /// Whether a failover of the source can lose applied entries.
     pub may_lose_writes: bool,
-    /// Whether the source is leaderless.
-    pub from_leaderless: bool,
-    /// Whether the destination is leaderless.
-    pub to_leaderless: bool,
+    /// Whether the keyspace is leaderless.
+    pub is_leaderless: bool,
 }

@@ -74,8 +74,8 @@ impl Driver {
 
     fn on_error(&mut self, group: GroupId, error: &RequestError) {
         let reason = format!("a request to group {group} failed: {}", error.why());
-        if matches!(error, RequestError::HistoryLost { .. } | RequestError::Invalid { .. }) {
-            // A failover lost writes that the page may contain, or the destination rejects a value until it changes.
+        if matches!(error, RequestError::HistoryLost { .. }) {
+            // A failover lost writes that the page may contain.
             self.pulled = None;
         }
         match self.batch.as_ref().map(|batch| batch.stage) {
@@ -134,7 +134,7 @@ impl Driver {
         let Some(batch) = &mut self.batch else { return };
         let sent = match batch.stage {
             // The pause began with the seal in the cluster map.
-            Stage::Sealing { since } if self.assignment.from_leaderless => since,
+            Stage::Sealing { since } if self.assignment.is_leaderless => since,
             _ => sent,
         };
         match (seal, batch.stage) {
@@ -255,7 +255,7 @@ impl Driver {
         }
         self.rest = lag;
         if let Some(batch) = self.batch.as_mut().filter(|_| lag.is_zero()) {
-            batch.stage = match self.assignment.to_leaderless {
+            batch.stage = match self.assignment.is_leaderless {
                 true => Stage::Closing(seal),
                 false => Stage::Deciding(seal),
             };

@@ -273,7 +273,7 @@ fn a_move_is_cancelled_if_a_group_has_lost_it() {
 
 fn between_leaderless_groups() -> World {
     let mut world = World::new(false);
-    (world.assignment.from_leaderless, world.assignment.to_leaderless) = (true, true);
+    world.assignment.is_leaderless = true;
     world.driver = Driver::new(7, world.assignment.clone(), Settings::default());
     world.give(Input::Wake);
     world

@@ -1,7 +1,6 @@
 //! Tests of requests that meet a moved slot.
 
 use super::*;
-use fulcrum_common::keyspace::{KeyspaceSpec, Resolution};
 use fulcrum_common::map::ScaleRequest;
 use fulcrum_common::routing::has_moved;
 
@@ -116,32 +115,4 @@ async fn a_repeated_commit_reports_only_versions_that_it_can_know() {
     let removed = part(Participant::new(orders, GroupId(99)));
     let coordinator = start(moving.clone(), moving, Some(vec![removed]));
     assert_eq!(versions(&coordinator).await, [removed.version; NAMES.len()]);
-}
-
-#[tokio::test]
-async fn a_lookup_asks_all_groups_and_aborts_nothing_unseen_during_a_change_to_leaderless() {
-    let mut converting = map();
-    let orders = converting.keyspace_by_name("orders").unwrap().id;
-    let spec = KeyspaceSpec {
-        mode: Some("leaderless".into()),
-        ..KeyspaceSpec::default()
-    };
-    converting.begin_conversion(orders, &spec, Resolution::Wait).unwrap();
-    for (map, settle, expected) in [
-        (map(), false, (1, 0)),
-        (map(), true, (0, 1)),
-        (converting.clone(), false, (4, 0)),
-        (converting, true, (4, 0)),
-    ] {
-        let (groups, table) = (FakeGroups::new(true), Arc::new(RoutingTable::new(Arc::new(map))));
-        let metrics = Metrics::new(&Registry::new()).unwrap();
-        let coordinator = Coordinator::start(groups.clone(), table, Arc::new(SystemClock), Bounds::default(), metrics);
-        let request = OutcomeRequest {
-            id: attempt(1),
-            first_written: Some(named(key("a"))),
-            settle,
-        };
-        coordinator.outcome(request, true, late()).await.unwrap();
-        assert_eq!((groups.count("look_up"), groups.count("decide")), expected);
-    }
 }

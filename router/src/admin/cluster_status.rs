@@ -98,7 +98,7 @@ fn group_line(
     // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = known.iter().map(|replica| &replica.missing_voters);
     let missing = missing.min_by_key(|missing| missing.len());
-    let options = keyspace.map(|keyspace| keyspace.options_of(id));
+    let options = keyspace.map(|keyspace| &keyspace.options);
     let leaderless = options.filter(|options| !options.mode.is_ordered());
     let peer = |node: NodeId| match leaderless {
         Some(_) => as_peers_see(&known, node),

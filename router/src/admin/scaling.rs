@@ -154,7 +154,7 @@ fn describe_current(
     line.slots_moved = line.slots.saturating_sub(record.remaining.len() as u32);
     "starting".clone_into(&mut line.phase);
     let Some((node, Ok(status))) = view.driver_of(keyspace).and_then(|node| answers.get_key_value(&node)) else {
-        line.waiting = match keyspace.is_leaderless(record.from) {
+        line.waiting = match keyspace.is_leaderless() {
             true => "the node of the move's driver does not respond".to_owned(),
             false => format!("the source {} has no primary that responds", record.from),
         };

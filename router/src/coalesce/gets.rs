@@ -68,7 +68,6 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
         passthrough: true,
         in_doubt: false,
         session: None,
-        ordered_only: false,
     };
     CoalescedRequest {
         request,

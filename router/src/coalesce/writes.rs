@@ -27,7 +27,6 @@ pub(crate) struct SingleWrite<'a> {
     pub(crate) idempotency: Option<IdempotencyKey>,
     pub(crate) session: Option<SessionToken>,
     pub(crate) quorum: u32,
-    pub(crate) ordered_only: bool,
     pub(crate) until: Instant,
 }
 
@@ -57,7 +56,6 @@ struct Writes {
     keyspace: Arc<Keyspace>,
     until: Instant,
     quorum: u32,
-    ordered_only: bool,
     requests: Vec<WriteRequest>,
     keys: HashSet<Bytes, RandomState>,
     ids: Vec<u64>,
@@ -73,7 +71,6 @@ impl Writes {
             keyspace: first.keyspace.clone(),
             until: first.until,
             quorum: first.quorum,
-            ordered_only: first.ordered_only,
             requests: Vec::new(),
             keys: HashSet::default(),
             ids: Vec::new(),
@@ -86,7 +83,7 @@ impl Writes {
     fn has_room_for(&self, single: &SingleWrite<'_>) -> bool {
         self.requests.len() < MOST
             && self.bytes + bytes_of(&single.op) <= MOST_BYTES
-            && (self.until, self.quorum, self.ordered_only) == (single.until, single.quorum, single.ordered_only)
+            && (self.until, self.quorum) == (single.until, single.quorum)
             && !self.keys.contains(&single.op.key)
     }
 
@@ -122,7 +119,6 @@ impl Writes {
         let operation = Operation::Write(self.requests);
         let request = RoutedRequest {
             passthrough: true,
-            ordered_only: self.ordered_only,
             ..requests::write(self.keyspace, group, operation, self.until)
         };
         CoalescedRequest {
@@ -216,7 +212,6 @@ mod tests {
             idempotency: id.is_multiple_of(2).then(|| idempotency(id)),
             session: None,
             quorum: 0,
-            ordered_only: false,
             until,
         }
     }

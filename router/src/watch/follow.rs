@@ -16,9 +16,8 @@ use fulcrum_common::routing::understood;
 use fulcrum_common::wire::types::micros;
 use fulcrum_common::wire::v1;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, Feature, GroupId, Level, LogPosition, Mode,
-    OwnershipChange, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier,
-    WatchPosition,
+    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Level, LogPosition, OwnershipChange, Query,
+    ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, WatchFrontier, WatchPosition,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -203,11 +202,6 @@ impl GroupWatcher<'_> {
             let keyspace = self.keyspace.name.clone();
             return Err(RequestError::UnknownKeyspace { keyspace });
         };
-        // A change to `leaderless` ends the watch. It cannot continue afterwards, because changes would be missing.
-        if !keyspace.options.mode.is_ordered() || !keyspace.states_options_of(self.group) {
-            let (feature, mode) = (Feature::Watches, Mode::Leaderless);
-            return Err(RequestError::NotInMode { feature, mode });
-        }
         if view.map.is_removed(self.group) {
             let after = self.position.cursor.position;
             return Err(RequestError::Compacted {

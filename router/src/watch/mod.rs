@@ -173,7 +173,6 @@ fn request(keyspace: &Arc<Keyspace>, group: GroupId, read: ReadRequest, until: I
         passthrough: false,
         in_doubt: false,
         session: None,
-        ordered_only: false,
     }
 }
 

@@ -91,7 +91,7 @@ impl LeaderlessService {
         if self.keyspace.id != request.keyspace || self.has_outdated_map(node) {
             return Err(wrong_group(node));
         }
-        self.keyspace.check_operation(self.id, &request.operation)?;
+        self.keyspace.check_operation(&request.operation)?;
         match self.is_stopping {
             true => Err(RequestError::NotReady),
             false => Ok(()),

@@ -31,7 +31,7 @@ impl Node {
                 Belonging::Retained if self.replicas.contains_key(&group) => {
                     self.retained.insert(group);
                     // A leaderless replica takes its slots from the map, so it must not keep an old one.
-                    if let Some(keyspace) = map.keyspace_of(group).filter(|found| found.is_leaderless(group)) {
+                    if let Some(keyspace) = map.keyspace_of(group).filter(|found| found.is_leaderless()) {
                         self.place(now, group, keyspace.clone());
                     }
                 }
@@ -62,7 +62,6 @@ impl Node {
 
     /// Starts a replica of a group. If the replica already exists, updates its keyspace.
     pub(super) fn place(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>) {
-        let keyspace = keyspace.for_group(id);
         if let Some(replica) = self.replicas.get_mut(&id) {
             replica.set_keyspace(keyspace);
             return;

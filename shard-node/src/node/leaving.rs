@@ -56,10 +56,10 @@ impl Node {
         if named && map.version().0 <= configuration.store_version().0 {
             return Belonging::Here;
         }
-        let Some(keyspace) = map.keyspace_of(group).map(|keyspace| keyspace.for_group(group)) else {
+        let Some(keyspace) = map.keyspace_of(group) else {
             return Belonging::Elsewhere;
         };
-        if keyspace.is_leaderless(group) {
+        if keyspace.is_leaderless() {
             let has_handed_over = self.leaderless(group).is_some_and(LeaderlessService::has_handed_over);
             return match has_handed_over || known.data == DataId::ZERO {
                 true => Belonging::Elsewhere,

@@ -84,7 +84,7 @@ impl Opener<'_> {
         if !self.reverted {
             let reason = "unclean shutdown while fsync was not `always`; the last acknowledged writes may be lost";
             node.observe(Observation::NewData { group, reason });
-        } else if keyspace.is_leaderless(group) {
+        } else if keyspace.is_leaderless() {
             let reason = "the disk is an older copy, so acknowledged writes may be missing";
             node.observe(Observation::NewData { group, reason });
         }
@@ -99,7 +99,7 @@ impl Opener<'_> {
         keyspace: Arc<Keyspace>,
     ) -> Result<HostedReplica, ReplicaFault> {
         let group = opened.storage.group();
-        if keyspace.is_leaderless(group) {
+        if keyspace.is_leaderless() {
             let start = Start {
                 data: self.data_id(node, group, &opened, &keyspace),
                 entropy: (self.entropy)(),

@@ -108,7 +108,7 @@ impl NodeSettings {
     /// The options of the protocol core for a leaderless group of a keyspace.
     #[must_use]
     pub fn leaderless_options(&self, group: GroupId, keyspace: &Keyspace) -> leaderless::Options {
-        let choices = keyspace.options_of(group);
+        let choices = &keyspace.options;
         leaderless::Options {
             group,
             node: self.node,

@@ -44,7 +44,7 @@ impl Frame {
     }
 
     fn request(&self, keyspace: &Keyspace, group: GroupId, operation: Operation) -> Result<GroupRequest, RequestError> {
-        keyspace.check_operation(group, &operation)?;
+        keyspace.check_operation(&operation)?;
         let map_version = self.map.version();
         Ok(GroupRequest {
             keyspace: keyspace.id,
@@ -109,7 +109,7 @@ impl Frame {
             .map(TryInto::try_into)
             .collect::<Result<Vec<WriteOp>, _>>()?;
         validate_batch(ops.len(), ops.iter().map(bytes_of).sum())?;
-        keyspace.check_batch(&ops, wire.write_quorum, wire.ordered_only)?;
+        keyspace.check_batch(&ops, wire.write_quorum)?;
         let parts = split(ops, |op| keyspace.group_of(&op.key));
         let part = |(group, (at, ops))| {
             let operation = Operation::Write(vec![WriteRequest {

@@ -27,11 +27,10 @@ def test_a_put_replaces_only_the_siblings_that_its_context_covers(kv, leaderless
 
 
 @feature("siblings and counters")
-def test_a_leaderless_keyspace_rejects_conditions_and_ordered_only_writes(kv, leaderless):
-    for rest in ({"condition": absent()}, {"ordered_only": True}):
-        with pytest.raises(grpc.RpcError) as failed:
-            kv.Put(put(leaderless, b"rejected", b"v", **rest))
-        assert details(failed.value).code == "NOT_IN_MODE"
+def test_a_leaderless_keyspace_rejects_conditions(kv, leaderless):
+    with pytest.raises(grpc.RpcError) as failed:
+        kv.Put(put(leaderless, b"rejected", b"v", condition=absent()))
+    assert details(failed.value).code == "NOT_IN_MODE"
 
 
 @feature("siblings and counters")

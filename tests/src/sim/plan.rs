@@ -310,7 +310,7 @@ impl Plan {
         let keyspace = self.map.keyspace_of(group).or_else(removed);
         keyspace.map_or(self.mode, |keyspace| match self.mode_changes {
             true => keyspace.initial_mode(),
-            false => keyspace.options_of(group).mode,
+            false => keyspace.options.mode,
         })
     }
 

@@ -246,18 +246,12 @@ async fn errors_name_the_modes_and_limits_that_apply() {
             error(kv.batch_write(batch([conditional])).await),
             lacks(Feature::Conditions)
         );
-        let with = |write_quorum, ordered_only| v1::PutRequest {
+        let with = |write_quorum| v1::PutRequest {
             write_quorum,
-            ordered_only,
             ..blind("k", "v")
         };
-        assert_eq!(error(kv.put(with(0, true)).await), lacks(Feature::OrderedWrites));
         for quorum in [1, 4] {
-            assert!(
-                error(kv.put(with(quorum, false)).await)
-                    .to_string()
-                    .contains("use 2 to 3")
-            );
+            assert!(error(kv.put(with(quorum)).await).to_string().contains("use 2 to 3"));
         }
         assert!(
             error(kv.increment(increment("k", 1)).await)

@@ -4,7 +4,6 @@ mod alter;
 mod backup;
 mod clocks;
 mod contention;
-mod conversion;
 mod force;
 mod leaderless_api;
 mod lifecycle;

@@ -115,7 +115,6 @@ impl RepeatedWrites {
             idempotency: Some(self.idempotency(SEVERAL + 1).into()),
             session: None,
             write_quorum: 0,
-            ordered_only: false,
         };
         self.kv.clone().batch_write(request).await.unwrap().into_inner().items
     }

@@ -215,28 +215,3 @@ async fn a_smart_client_uses_the_other_replicas_while_one_is_down() {
     assert_eq!(values(&carts, "a").await, ["2"]);
     cluster.stop().await;
 }
-
-#[tokio::test]
-#[ignore = "two mode changes take 12 s of CPU time; run it with --ignored"]
-async fn a_running_client_follows_changes_of_the_mode() {
-    let cluster = start(3).await;
-    let client = create(&cluster, "k", Mode::Sync, None).await;
-    let (admin, keyspace) = (client.admin(), client.keyspace("k"));
-    for (value, mode) in [("1", Mode::Leaderless), ("2", Mode::Sync)] {
-        // In the leaderless keyspace, this put leaves a known context.
-        keyspace.put("a", "old").await.unwrap();
-        let spec = KeyspaceSpec {
-            mode: Some(mode.to_string()),
-            ..KeyspaceSpec::default()
-        };
-        admin.alter_keyspace("k", spec).await.unwrap();
-        until(async || {
-            let found = admin.show_keyspace("k").await.unwrap();
-            found.becoming.is_none() && found.options.mode == mode
-        })
-        .await;
-        assert_eq!(keyspace.put("a", value).await.unwrap().receipt.mode, mode);
-        assert_eq!(values(&keyspace, "a").await, [value]);
-    }
-    cluster.stop().await;
-}

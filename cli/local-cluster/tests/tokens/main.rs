@@ -410,7 +410,6 @@ async fn operator_commands_require_admin_and_are_audited() {
     };
     assert_eq!(needs(calls.admin.create_keyspace(create).await).unwrap(), "new:admin");
     let alter = v1::AlterKeyspaceRequest {
-        resolve_by_last_writer: false,
         name: "a".into(),
         spec: None,
     };

@@ -132,7 +132,7 @@ impl FakeServer {
             let address = address.to_string();
             map.set_node(NodeId(*id), NodeInfo { address, zone: None });
         }
-        let mut options = KeyspaceOptions::of(Mode::Sync, u32::try_from(nodes.len()).unwrap());
+        let mut options = KeyspaceOptions::of(self.mode(), u32::try_from(nodes.len()).unwrap());
         options.groups = 1;
         map.add_keyspace("k", options).unwrap();
         let primary = Primary {
@@ -142,6 +142,13 @@ impl FakeServer {
         let map = Arc::new(map.with_version(MapVersion(version)));
         let view = RoutingView::with_primaries(map, [(GroupId(1), primary)]);
         self.map.send_replace(map::view_to_wire(&view));
+    }
+
+    fn mode(&self) -> Mode {
+        match self.with(|state| state.is_leaderless) {
+            true => Mode::Leaderless,
+            false => Mode::Sync,
+        }
     }
 
     fn receipt(&self, index: u64) -> v1::Receipt {
@@ -206,15 +213,12 @@ impl FakeServer {
     /// Returns the error for a put that does not fit the mode.
     fn check_mode(&self, put: &v1::PutRequest) -> Option<RequestError> {
         let mut state = self.state.lock().unwrap();
-        let (feature, mode) = match state.is_leaderless {
-            true if put.ordered_only => (Feature::OrderedWrites, Mode::Leaderless),
-            false if !put.context.is_empty() => (Feature::CausalContexts, Mode::Sync),
-            _ => {
-                state.contexts.push(put.context.clone());
-                return None;
-            }
-        };
-        Some(RequestError::NotInMode { feature, mode })
+        if !state.is_leaderless && !put.context.is_empty() {
+            let (feature, mode) = (Feature::CausalContexts, Mode::Sync);
+            return Some(RequestError::NotInMode { feature, mode });
+        }
+        state.contexts.push(put.context.clone());
+        None
     }
 
     fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
@@ -251,19 +255,10 @@ impl FakeServer {
         }
     }
 
-    /// Returns the reaction to an increment, and its response.
-    fn add(&self, request: &v1::IncrementRequest, reaction: Reaction) -> (Reaction, v1::WriteResponse) {
-        let key = request.idempotency.expect("every write carries an idempotency key");
+    /// Returns the response to an increment.
+    fn add(&self, request: &v1::IncrementRequest, reaction: &Reaction) -> v1::WriteResponse {
+        let key = request.idempotency.unwrap_or_default();
         let mut state = self.state.lock().unwrap();
-        if state.is_leaderless && request.ordered_only {
-            // The rejection does not use up the reaction.
-            state.reactions.push_front(reaction);
-            let (feature, mode) = (Feature::OrderedWrites, Mode::Leaderless);
-            return (
-                Reaction::Refuse(RequestError::NotInMode { feature, mode }),
-                Default::default(),
-            );
-        }
         if reaction.applies() && (state.applied.insert((key.client, key.sequence), 1).is_none() || state.is_leaderless)
         {
             state.counter += request.by;
@@ -275,7 +270,7 @@ impl FakeServer {
         let (version, value) = (Version(1), state.counter);
         let outcome = Some(WriteOutcome::Incremented { version, value }.into());
         let receipt = Some(receipt);
-        (reaction, v1::WriteResponse { outcome, receipt })
+        v1::WriteResponse { outcome, receipt }
     }
 }
 
@@ -326,41 +321,17 @@ impl Kv for FakeServer {
     }
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (reaction, answer) = self.add(request.get_ref(), self.next_reaction());
+        let reaction = self.next_reaction();
+        let answer = self.add(request.get_ref(), &reaction);
         conclude(reaction, Response::new(answer)).await
     }
 
-    /// Reports all keys as missing. The keys then move to a leaderless group.
-    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let (context, receipt) = match self.with(|state| std::mem::replace(&mut state.is_leaderless, true)) {
-            true => ("read".into(), self.leaderless_receipt()),
-            false => (bytes::Bytes::new(), self.receipt(1)),
-        };
-        let result = Some(v1::batch_get_response::item::Result::Missing(Default::default()));
-        let items = vec![v1::batch_get_response::Item { result, context }; request.get_ref().keys.len()];
-        let receipts = vec![receipt];
-        Ok(Response::new(v1::BatchGetResponse { items, receipts }))
+    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
     }
 
-    /// Acts like a leaderless group in which every key has one value, and every write is a delete.
-    async fn batch_write(
-        &self,
-        request: Request<v1::BatchWriteRequest>,
-    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        if request.get_ref().ordered_only {
-            let (feature, mode) = (Feature::OrderedWrites, Mode::Leaderless);
-            return Err(status::error_to_status(&RequestError::NotInMode { feature, mode }));
-        }
-        let item = |write: v1::Write| {
-            self.with(|state| state.contexts.push(write.context.clone()));
-            let (siblings, context) = (u32::from(write.context.is_empty()), write.context);
-            let outcome = WriteOutcome::Stored { context, siblings }.into();
-            let result = Some(v1::batch_write_response::item::Result::Outcome(outcome));
-            v1::batch_write_response::Item { result }
-        };
-        let items = request.into_inner().writes.into_iter().map(item).collect();
-        let receipts = vec![self.leaderless_receipt()];
-        Ok(Response::new(v1::BatchWriteResponse { items, receipts }))
+    async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
     }
 
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
@@ -481,11 +452,7 @@ impl FakeServer {
         use v1::pipeline_op::Op;
         let mut reaction = self.next_reaction();
         let answer = match op.op.unwrap() {
-            Op::Increment(increment) => {
-                let answer;
-                (reaction, answer) = self.add(&increment, reaction);
-                Answer::Write(answer)
-            }
+            Op::Increment(increment) => Answer::Write(self.add(&increment, &reaction)),
             Op::Get(get) => Answer::Get(self.read(&get)),
             Op::Put(put) => {
                 reaction = self.check_mode(&put).map_or(reaction, Reaction::Refuse);
@@ -514,6 +481,11 @@ macro_rules! not_needed {
                 Err(Status::unimplemented("not implemented by the fake server"))
             })*
 
+            async fn get_keyspace(&self, _: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
+                let options = Some((&KeyspaceOptions::of(self.mode(), 1)).into());
+                Ok(Response::new(v1::Keyspace { options, ..Default::default() }))
+            }
+
             type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
 
             async fn watch_map(&self, _: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
@@ -529,7 +501,6 @@ not_needed!(
     scale_keyspace(ScaleKeyspaceRequest) -> Keyspace,
     list_moves(ListMovesRequest) -> ListMovesResponse,
     list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse,
-    get_keyspace(GetKeyspaceRequest) -> Keyspace,
     drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse,
     status(StatusRequest) -> StatusResponse,
     failover_report(FailoverReportRequest) -> FailoverReportResponse,

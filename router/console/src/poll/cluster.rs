@@ -53,7 +53,7 @@ impl ClusterTracker {
             let keyspace = map
                 .keyspace_of(GroupId(wire.id))
                 .filter(|keyspace| !keyspace.dropping && !wire.retired)?;
-            Some(group(wire, keyspace.options_of(GroupId(wire.id))))
+            Some(group(wire, &keyspace.options))
         };
         let mut groups: Vec<Group> = status.groups.iter().filter_map(convert).collect();
         let paused = groups.iter().filter(|group| !group.writable);

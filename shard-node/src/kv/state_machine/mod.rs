@@ -45,7 +45,6 @@ pub use changes::{changes_of, ownership_change_of, resets_slots};
 pub(crate) use cut::page;
 pub use fulcrum_common::record::command::{Command, CommandError, encode_writes};
 pub(super) use moves::check_records;
-pub(crate) use moves::{plain_values, put_plain_value};
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};

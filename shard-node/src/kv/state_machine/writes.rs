@@ -154,22 +154,17 @@ impl StateMachine {
     /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
     /// covers the request's writes in this group.
     pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
-        // The request may have been applied while its slot was in a leaderless group, or before that.
-        let unknown = match key.issued_at_ms < self.ownership.outcomes_since.0 {
-            true => RecordedOutcome::Expired,
-            false => RecordedOutcome::NotSeen,
-        };
         let mut recorded = match self
             .retries
             .look_up(store, self.place(), &self.limits, key, self.applied.time)?
         {
             Seen::Before(recorded) => recorded,
-            Seen::New => return Ok(unknown),
+            Seen::New => return Ok(RecordedOutcome::NotSeen),
             Seen::Rejected(_) => return Ok(RecordedOutcome::Expired),
         };
         if let Some(owned) = self.owned_slots() {
             if recorded.iter().all(|(written, _)| *written != slot) {
-                return Ok(unknown);
+                return Ok(RecordedOutcome::NotSeen);
             }
             recorded.retain(|(written, _)| owned.contains(*written));
         }

@@ -7,13 +7,11 @@
 use super::super::LeaderlessService;
 use super::page::objects;
 use super::{Attempt, Outcome, Task, done, rejected};
-use crate::kv::state_machine::plain_values;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
-use fulcrum_replication::leaderless::Imported;
 use fulcrum_types::{
-    Adoption, Conflicts, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, ReplicatedTime, RequestError,
+    Adoption, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, ReplicatedTime, RequestError,
 };
 
 pub(super) struct Incoming {
@@ -90,10 +88,11 @@ impl LeaderlessService {
         if node.io.store.pending_bytes() > node.settings.staged_bytes_max / 2 {
             return Ok(Outcome::Done(Err(RequestError::Overloaded)));
         }
-        let objects = match self.objects_in(attempt, page) {
+        let mut objects = match objects(page.records.clone()) {
             Ok(objects) => objects,
-            Err(reason) => return Ok(rejected(reason)),
+            Err(error) => return Ok(rejected(format!("the page of a slot move is damaged: {error}"))),
         };
+        objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
         // A restart with a map of round 0 would otherwise open the move again.
         self.raise_oldest_map(node, node.map_version());
         for (key, values) in objects {
@@ -107,33 +106,5 @@ impl LeaderlessService {
             incoming.copy_start = page.next.as_deref().filter(|_| is_copy).map(Bytes::copy_from_slice);
         }
         Ok(Outcome::AwaitsReplicas)
-    }
-
-    /// Returns the keys of a page that are still moving, with their values. The error explains an unusable page.
-    fn objects_in(&self, attempt: &Attempt, page: &MovePage) -> Result<Vec<(Bytes, Vec<Imported>)>, String> {
-        let as_object = |(key, value): (_, Option<_>)| {
-            let values = value.map(|sibling| Imported { sibling, origin: None });
-            (key, Vec::from_iter(values))
-        };
-        let objects = match attempt.keyspace.is_leaderless(attempt.record.from) {
-            true => objects(page.records.clone()),
-            false => plain_values(page.records.clone()).map(|values| values.into_iter().map(as_object).collect()),
-        };
-        let mut objects = objects.map_err(|error| format!("the page of a slot move is damaged: {error}"))?;
-        objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
-        let is_number =
-            |one: &Imported| str::from_utf8(&one.sibling.value).is_ok_and(|text| text.parse::<i64>().is_ok());
-        let counts = self.keyspace.options.conflicts == Conflicts::Counter;
-        match objects
-            .iter()
-            .find(|(_, values)| counts && !values.iter().all(is_number))
-        {
-            None => Ok(objects),
-            Some((key, _)) => Err(format!(
-                "the value of '{}' is no decimal number, so it cannot become a counter; delete the key, or change back \
-                 to the previous mode",
-                key.escape_ascii()
-            )),
-        }
     }
 }

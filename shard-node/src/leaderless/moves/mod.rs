@@ -65,7 +65,6 @@ enum Outcome {
 /// One attempt to perform a step, with the move as the node's cluster map shows it.
 struct Attempt<'a> {
     now: Now,
-    /// The whole keyspace, which also knows the options of the other group.
     keyspace: &'a Keyspace,
     record: &'a SlotMove,
     request: &'a MoveRequest,

@@ -2,19 +2,16 @@
 
 use super::super::LeaderlessService;
 use super::page::{Budget, put_object};
-use super::{Attempt, Outcome, Task, done, is_over, rejected};
-use crate::kv::state_machine::put_plain_value;
+use super::{Attempt, Outcome, Task, done, is_over};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::{Bytes, BytesMut};
-use fulcrum_common::keyspace::{Resolution, siblings_remain};
 use fulcrum_replication::leaderless::Table;
 use fulcrum_types::{
     Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
 };
 
-/// The numbers of changes become versions in an ordered destination. They start at the wall clock in microseconds, so
-/// they exceed the versions that the keys had before they entered a leaderless group.
+/// The numbers of changes start at the wall clock in microseconds, so they exceed those that an earlier move has left.
 const CHANGES_PER_MS: u64 = 1_000;
 
 pub(super) struct Outgoing {
@@ -81,7 +78,7 @@ impl LeaderlessService {
         }))
     }
 
-    /// Reads a page in the format of the destination.
+    /// Reads a page.
     fn pull(
         &mut self,
         node: &mut NodeContext,
@@ -89,7 +86,7 @@ impl LeaderlessService {
         pull: &Pull,
         mut budget: Budget,
     ) -> Result<Outcome, ReplicaFault> {
-        let (keyspace, moving) = (attempt.keyspace, attempt.record.remaining);
+        let moving = attempt.record.remaining;
         let selection = match pull {
             Pull::Copy { start } => self.select_objects(node, moving, start, &mut budget)?,
             Pull::Changes {
@@ -99,28 +96,12 @@ impl LeaderlessService {
                 ..
             } => self.select_changes(node, *slots & moving, *keys_after, resume, &mut budget)?,
         };
-        let (mut records, mut conflicts, changes) = (BytesMut::new(), Vec::new(), self.records.touched.changes);
+        let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
         for (key, stored) in selection.objects {
             let export = |stored| self.with_core(node, |core, _| core.export(attempt.now, stored));
             let values = stored.map(export).transpose()?.unwrap_or_default();
-            if keyspace.is_leaderless(attempt.record.to) {
-                put_object(&mut records, &key, &values);
-            } else if values.len() > 1 && keyspace.alteration.conversion != Some(Resolution::LastWriterWins) {
-                conflicts.push(key);
-            } else {
-                let latest = values
-                    .into_iter()
-                    .max_by_key(|one| (one.sibling.written_at_ms, one.origin));
-                put_plain_value(&mut records, key, latest.map(|one| one.sibling), Version(changes));
-            }
-        }
-        if matches!(pull, Pull::Changes { .. }) && !conflicts.is_empty() {
-            return Ok(rejected(siblings_remain(&conflicts)));
-        }
-        // The copy continues without these keys. Their batches read them again.
-        for key in conflicts {
-            self.records.touched.touch(&mut node.io.store, keyspace, &key);
+            put_object(&mut records, &key, &values);
         }
         Ok(done(MoveState::Page(MovePage {
             read_at: LogPosition::new(Epoch::ZERO, Index(changes)),

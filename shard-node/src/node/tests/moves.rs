@@ -1,12 +1,12 @@
-//! Slot moves from, to and between leaderless groups, on whole nodes with the real driver.
+//! Slot moves between leaderless groups, on whole nodes with the real driver.
 
 mod ledger;
 mod world;
 
 use super::fake::{KEYSPACE, at};
 use bytes::Bytes;
-use fulcrum_common::keyspace::{KeyspaceOptions, KeyspaceSpec, Resolution};
-use fulcrum_common::map::{ScaleRequest, Unfit};
+use fulcrum_common::keyspace::KeyspaceOptions;
+use fulcrum_common::map::ScaleRequest;
 use fulcrum_slot_move::Effect;
 use fulcrum_types::*;
 use ledger::{Client, Found, get};
@@ -25,9 +25,13 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, mode: Mode, clients: usize, counts: bool) -> Self {
+    fn new(seed: u64, clients: usize, counts: bool) -> Self {
+        let mut options = KeyspaceOptions::of(Mode::Leaderless, 3);
+        if counts {
+            options.conflicts = Conflicts::Counter;
+        }
         let mut scene = Self {
-            world: World::new(seed, KeyspaceOptions::of(mode, 3)),
+            world: World::new(seed, options),
             clients: (0..clients).map(|number| Client::new(number, counts)).collect(),
             down: None,
             may_lose_disk: true,
@@ -47,10 +51,6 @@ impl Scene {
     fn step(&mut self) {
         self.world.step();
         self.clients.iter_mut().for_each(|client| client.step(&mut self.world));
-        if self.world.keyspace().is_converting() {
-            let next = |map: &mut fulcrum_common::ClusterMap| map.continue_conversion(KEYSPACE, Unfit::default(), 0);
-            self.world.change_map(next).unwrap();
-        }
         if let Some((node, _)) = self.down.take_if(|(_, returns_ms)| *returns_ms <= self.world.ms) {
             let behind = self.world.below(5);
             self.world.start(node, behind);
@@ -97,19 +97,6 @@ impl Scene {
         self.world.keyspace().scaling.current.clone()
     }
 
-    fn alter(&mut self, mode: Mode, conflicts: Option<Conflicts>, resolution: Resolution) {
-        let spec = KeyspaceSpec {
-            mode: Some(mode.to_string()),
-            conflicts: conflicts.map(|conflicts| conflicts.to_string()),
-            ..KeyspaceSpec::default()
-        };
-        let begun = self.world.change_map(|map| {
-            map.begin_conversion(KEYSPACE, &spec, resolution)?;
-            map.continue_conversion(KEYSPACE, Unfit::default(), 0)
-        });
-        begun.unwrap();
-    }
-
     fn scale(&mut self, groups: u32) {
         let request = ScaleRequest {
             groups,
@@ -120,6 +107,13 @@ impl Scene {
             .unwrap();
     }
 
+    /// Begins a scale whose driver does not run yet. Returns a key of the first batch.
+    fn begin_move(&mut self) -> String {
+        self.scale(2);
+        self.world.driver_returns_ms = u64::MAX;
+        self.key_in(self.record().unwrap().remaining.iter().take(1).collect())
+    }
+
     fn until_decided(&mut self) {
         let has_decided = |scene: &Self| scene.record().is_some_and(|record| record.decided.is_some());
         self.until("a batch is decided", has_decided);
@@ -127,8 +121,7 @@ impl Scene {
 
     /// Waits until all moves have ended, and every client has checked its key afterwards.
     fn complete(&mut self) {
-        let is_over = |scene: &Self| scene.record().is_none() && !scene.world.keyspace().is_converting();
-        self.until("all slots have moved", is_over);
+        self.until("all slots have moved", |scene| scene.record().is_none());
         let ended_ms = self.world.ms;
         let has_checked = |scene: &Self| scene.clients.iter().all(|client| client.checked_ms > ended_ms);
         self.until("all keys are checked", has_checked);
@@ -137,7 +130,6 @@ impl Scene {
     fn ask_at(&mut self, behind: u64, node: Option<NodeId>, key: &str, operation: Operation) -> Option<Answer> {
         let map = self.world.old_map(behind);
         let group = map.group_of(KEYSPACE, key.as_bytes()).unwrap();
-        let node = node.or(self.world.configurations[&group].primary);
         let node = node.unwrap_or(map.replicas(group)[0]);
         let id = self.world.request(&map, group, node, operation);
         self.until("the node responds", |scene| scene.world.replies.contains_key(&id));
@@ -158,9 +150,7 @@ impl Scene {
     }
 
     fn read(&mut self, key: &str) -> Found {
-        let keyspace = self.world.keyspace();
-        let is_leaderless = keyspace.is_leaderless(keyspace.group_of(key.as_bytes()));
-        Found::of(self.ask(key, &get(key, is_leaderless)))
+        Found::of(self.ask(key, &get(key)))
     }
 
     fn values(&mut self, key: &str) -> Vec<String> {
@@ -182,27 +172,18 @@ fn write(key: &str, mutation: Mutation, context: &Bytes) -> Operation {
 }
 
 fn run(seed: u64) {
-    let counts = seed % 3 == 2;
-    let mut scene = Scene::new(seed, Mode::Sync, 16, counts);
-    let conflicts = counts.then_some(Conflicts::Counter);
+    let mut scene = Scene::new(seed, 16, seed % 3 == 2);
     scene.world.is_hostile = true;
-    scene.alter(Mode::Leaderless, conflicts, Resolution::Wait);
-    if seed % 4 == 1 {
-        scene.until_decided();
-        scene.alter(Mode::Sync, None, Resolution::Wait);
-        scene.complete();
-        scene.alter(Mode::Leaderless, conflicts, Resolution::Wait);
-    }
-    scene.complete();
+    scene.pass(1_000);
     scene.scale(2);
     if seed.is_multiple_of(2) {
         scene.until_decided();
         scene.world.change_map(|map| map.cancel_scale(KEYSPACE));
         scene.complete();
-        scene.scale(1);
+        scene.scale(3);
     }
     scene.complete();
-    scene.alter(Mode::Raft, None, Resolution::Wait);
+    scene.scale(1);
     scene.complete();
     assert!(scene.clients.iter().all(|client| client.writes > 0));
     let writes: u64 = scene.clients.iter().map(|client| client.writes).sum();
@@ -210,32 +191,27 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn no_write_is_lost_or_returns_while_faults_strike_mode_changes_and_scales() {
+fn no_write_is_lost_or_returns_while_faults_strike_scales() {
     let seeds = std::env::var("MOVE_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let failed = (0..seeds).filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err());
     assert_eq!(failed.collect::<Vec<u64>>(), [0; 0], "these seeds have failed");
 }
 
 #[test]
-fn a_value_keeps_its_expiry_time_through_all_kinds_of_moves() {
-    let mut scene = Scene::new(0, Mode::Async, 0, false);
+fn a_value_keeps_its_expiry_time_through_moves() {
+    let mut scene = Scene::new(0, 0, false);
     let (value, expires_at_ms) = (Bytes::from("1"), at(3_600_000).wall_ms);
-    scene.write("a", Mutation::PutUntil { value, expires_at_ms }, &Bytes::new());
-    for mode in [Mode::Leaderless, Mode::Paxos] {
-        scene.alter(mode, None, Resolution::Wait);
-        scene.complete();
-        scene.scale(2);
-        scene.complete();
-        assert_eq!(scene.read("a").values, [("1".to_owned(), expires_at_ms)]);
-    }
+    let key = scene.begin_move();
+    scene.write(&key, Mutation::PutUntil { value, expires_at_ms }, &Bytes::new());
+    scene.world.driver_returns_ms = 0;
+    scene.complete();
+    assert_eq!(scene.read(&key).values, [("1".to_owned(), expires_at_ms)]);
 }
 
 #[test]
 fn a_context_of_the_old_group_replaces_only_the_values_that_it_has_seen() {
-    let mut scene = Scene::new(0, Mode::Leaderless, 0, false);
-    scene.scale(2);
-    scene.world.driver_returns_ms = u64::MAX;
-    let (source, key) = (GroupId(1), scene.key_in(scene.record().unwrap().remaining));
+    let mut scene = Scene::new(0, 0, false);
+    let (source, key) = (GroupId(1), scene.begin_move());
     scene.put(&key, "seen");
     let context = scene.read(&key).context;
     scene.put(&key, "unseen");
@@ -249,44 +225,9 @@ fn a_context_of_the_old_group_replaces_only_the_values_that_it_has_seen() {
 }
 
 #[test]
-fn siblings_delay_a_change_to_an_ordered_mode_until_they_are_resolved() {
-    let mut scene = Scene::new(0, Mode::Leaderless, 0, false);
-    let [early, late] = [400, 1023].map(|slot| scene.key_in([Slot(slot)].into_iter().collect()));
-    scene.put(&early, "1");
-    scene.put(&early, "2");
-    scene.put(&late, "1");
-    scene.alter(Mode::Sync, None, Resolution::Wait);
-    scene.until_decided();
-    scene.put(&late, "2");
-    scene.until("the move names the key", |scene| scene.world.waiting().contains(&early));
-    let context = scene.read(&early).context;
-    scene.write(&early, Mutation::put("merged"), &context);
-    scene.until("the move names the key", |scene| scene.world.waiting().contains(&late));
-    assert_eq!(scene.values(&late), ["1", "2"]);
-    scene.alter(Mode::Sync, None, Resolution::LastWriterWins);
-    scene.complete();
-    assert_eq!([scene.values(&early), scene.values(&late)], [["merged"], ["2"]]);
-}
-
-#[test]
-fn a_value_that_is_no_number_delays_a_change_to_counters() {
-    let mut scene = Scene::new(0, Mode::Sync, 0, false);
-    scene.put("number", "-7");
-    scene.put("text", "seven");
-    scene.alter(Mode::Leaderless, Some(Conflicts::Counter), Resolution::Wait);
-    scene.until("the move names the key", |scene| {
-        scene.world.waiting().contains("'text'")
-    });
-    scene.write("text", Mutation::Delete, &Bytes::new());
-    scene.complete();
-    scene.write("number", Mutation::Increment { by: 1 }, &Bytes::new());
-    assert_eq!(scene.values("number"), ["-6"]);
-}
-
-#[test]
 fn a_move_seals_nothing_while_a_replica_is_down_and_continues_when_it_is_replaced() {
     for replaces_source in [true, false] {
-        let mut scene = Scene::new(0, Mode::Leaderless, 8, false);
+        let mut scene = Scene::new(0, 8, false);
         scene.scale(2);
         scene.until_decided();
         let record = scene.record().unwrap();
@@ -316,28 +257,26 @@ fn a_move_seals_nothing_while_a_replica_is_down_and_continues_when_it_is_replace
 #[test]
 fn a_replica_that_restarts_with_an_old_map_does_not_accept_writes_for_moved_slots() {
     for loses_disk in [false, true] {
-        let mut scene = Scene::new(0, Mode::Leaderless, 0, false);
-        scene.alter(Mode::Sync, None, Resolution::Wait);
+        let mut scene = Scene::new(0, 0, false);
+        let key = scene.begin_move();
+        scene.world.driver_returns_ms = 0;
         scene.complete();
         let (node, behind) = (scene.world.map().replicas(GroupId(1))[1], scene.world.maps.len() as u64);
         scene.world.crash(node, loses_disk);
         scene.world.start(node, behind);
         let returns_ms = scene.world.ms + 500;
         while scene.world.ms < returns_ms {
-            let put = write("a", Mutation::put("1"), &Bytes::new());
-            assert_eq!(scene.ask_at(behind, Some(node), "a", put), None);
+            let put = write(&key, Mutation::put("1"), &Bytes::new());
+            assert_eq!(scene.ask_at(behind, Some(node), &key, put), None);
         }
     }
 }
 
 #[test]
 fn a_batch_is_not_decided_before_every_replica_has_the_seal() {
-    let mut scene = Scene::new(0, Mode::Leaderless, 0, false);
-    let (node, key) = (
-        scene.world.map().replicas(GroupId(1))[2],
-        scene.key_in([Slot(0)].into_iter().collect()),
-    );
-    scene.alter(Mode::Sync, None, Resolution::Wait);
+    let mut scene = Scene::new(0, 0, false);
+    let (node, key) = (scene.world.map().replicas(GroupId(1))[2], scene.begin_move());
+    scene.world.driver_returns_ms = 0;
     let is_sealing = |scene: &Scene| {
         matches!(
             scene.world.effect(),
@@ -357,38 +296,4 @@ fn a_batch_is_not_decided_before_every_replica_has_the_seal() {
     scene.world.send_map(node, 0, scene.world.map());
     scene.complete();
     assert_eq!(scene.values(&key), ["late"]);
-}
-
-#[test]
-fn outcomes_from_before_a_leaderless_group_are_expired_and_not_absent() {
-    let mut scene = Scene::new(0, Mode::Sync, 0, false);
-    let before_ms = at(scene.world.ms).wall_ms;
-    for mode in [Mode::Leaderless, Mode::Sync] {
-        scene.alter(mode, None, Resolution::Wait);
-        scene.complete();
-    }
-    let (slot, after_ms) = (scene.world.keyspace().slot_of(b"a"), at(scene.world.ms).wall_ms);
-    for (time_ms, outcome) in [
-        (before_ms, RecordedOutcome::Expired),
-        (after_ms, RecordedOutcome::NotSeen),
-    ] {
-        let (client, sequence) = (ClientId(1), Sequence(1));
-        let key = IdempotencyKey {
-            client,
-            sequence,
-            issued_at_ms: time_ms,
-            low_water: sequence,
-        };
-        assert_eq!(
-            scene.ask("a", &Operation::Outcome { key, slot }),
-            Answer::Outcome(outcome)
-        );
-        let id = TransactionId {
-            begun_at_ms: time_ms,
-            ..TransactionId::default()
-        };
-        let state = scene.ask("a", &Operation::Transaction(TransactionOperation::LookUp(id)));
-        let is_expired = state == Answer::Transaction(TransactionAnswer::State(TransactionState::Expired));
-        assert_eq!(is_expired, time_ms == before_ms, "{state:?}");
-    }
 }

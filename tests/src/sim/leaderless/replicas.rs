@@ -45,7 +45,7 @@ impl World {
 
     /// Returns the keys that have values at a replica, including expired values that are still stored.
     pub(super) fn stored_values(&self, group: GroupId, node: NodeId) -> Option<Vec<(Bytes, Vec<Sibling>)>> {
-        let conflicts = self.plan.map.keyspace_of(group)?.options_of(group).conflicts;
+        let conflicts = self.plan.map.keyspace_of(group)?.options.conflicts;
         let objects = self.hosts[&node].node.as_ref()?.objects(group).ok()??.into_iter();
         let values = objects.map(|(key, object)| (key, object.values(conflicts, 0)));
         Some(values.filter(|(_, values)| !values.is_empty()).collect())
@@ -101,7 +101,7 @@ impl World {
         };
         let intact = stored.in_sync.iter().filter(is_intact).count();
         let keyspace = self.plan.map.keyspace_of(group);
-        let quorum = keyspace.map_or(1, |keyspace| keyspace.options_of(group).write_quorum);
+        let quorum = keyspace.map_or(1, |keyspace| keyspace.options.write_quorum);
         stored.replicas.len() >= intact + quorum as usize
     }
 

@@ -50,7 +50,7 @@ impl MovedRecord {
         }
     }
 
-    pub(super) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
+    fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
         Ok(match decoder.u8()? {
             tag::KEY => MovedRecord::Key(decoder.bytes()?, get_option(decoder, Decoder::bytes)?),
             tag::CLIENT => MovedRecord::Client(MovedClient::get(decoder)?),

@@ -13,14 +13,12 @@
 
 mod import;
 mod ownership;
-mod plain;
 mod pull;
 mod purge;
 mod steps;
 
 pub(in crate::kv) use import::check_records;
 pub(super) use ownership::Ownership;
-pub(crate) use plain::{plain_values, put_plain_value};
 
 use super::{StateMachine, VersionBases};
 use crate::bugs::Bug;

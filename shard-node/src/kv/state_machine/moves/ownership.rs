@@ -23,8 +23,6 @@ pub(in crate::kv::state_machine) struct Ownership {
     /// Position of the group's first adoption.
     pub(super) first_adoption: Option<LogPosition>,
     pub(super) bases: VersionBases,
-    /// When the group last adopted slots of a leaderless group. Those slots brought no outcomes and no markers.
-    pub(in crate::kv::state_machine) outcomes_since: ReplicatedTime,
 }
 
 /// The group's part in the move `Ownership::latest`.
@@ -118,9 +116,6 @@ impl Ownership {
         put_task(buffer, &self.task);
         put_option(buffer, self.first_adoption, put_position);
         self.bases.put(buffer);
-        if self.outcomes_since.0 > 0 {
-            put_varint(buffer, self.outcomes_since.0);
-        }
     }
 
     fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
@@ -130,7 +125,6 @@ impl Ownership {
             task: get_task(decoder)?,
             first_adoption: get_option(decoder, get_position)?,
             bases: VersionBases::get(decoder)?,
-            outcomes_since: ReplicatedTime(if decoder.is_empty() { 0 } else { decoder.varint()? }),
         })
     }
 }

@@ -7,8 +7,8 @@ use crate::kv::state_machine::{ApplyOutcome, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_types::{
-    Adoption, Epoch, GroupId, MoveId, MoveOperation, MoveRequest, MoveState, MoveStep, OwnershipChange, ReplicatedTime,
-    Seal, SlotSet,
+    Adoption, GroupId, MoveId, MoveOperation, MoveRequest, MoveState, MoveStep, OwnershipChange, ReplicatedTime, Seal,
+    SlotSet,
 };
 
 /// How long a seal that found locks prevents new locks, in milliseconds. The limit matters if the driver has stopped.
@@ -181,10 +181,6 @@ impl StateMachine {
         ownership.owned = ownership.owned.map(|owned| owned | slots);
         if !self.bugs.has(Bug::VersionsStartAgain) {
             ownership.bases.raise_above(moment.index, seal.version);
-        }
-        // Only a leaderless source has no epoch.
-        if seal.position.epoch == Epoch::ZERO {
-            ownership.outcomes_since = moment.time;
         }
         let sealed_at = seal.position;
         self.annotation.ownership = Some(Box::new(OwnershipChange::Adopted { slots, from, sealed_at }));

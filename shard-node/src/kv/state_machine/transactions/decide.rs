@@ -49,7 +49,7 @@ impl StateMachine {
         if asked.home_slot.is_some_and(|slot| !self.serves(slot)) {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
-        let cause = match self.age_without_record(id, moment.time) {
+        let cause = match self.age(id, moment.time) {
             // The transaction is older than the maximum transaction age. It may have committed, and its record may have
             // been removed since. `Expired` is therefore the only correct cause.
             Age::Past => AbortCause::Expired,

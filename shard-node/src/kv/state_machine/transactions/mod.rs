@@ -109,15 +109,6 @@ impl StateMachine {
         }
     }
 
-    /// Like [`Self::age`], for a transaction of which the group has no record. The record may have been lost when its
-    /// slot passed through a leaderless group. The transaction then counts as past, because it may have committed.
-    fn age_without_record(&self, id: TransactionId, now: ReplicatedTime) -> Age {
-        match id.begun_at_ms < self.ownership.outcomes_since.0 {
-            true => Age::Past,
-            false => self.age(id, now),
-        }
-    }
-
     /// Returns the first replicated time, in milliseconds, at which the transaction exceeds the maximum transaction
     /// age.
     fn past_at(&self, id: TransactionId) -> u64 {
@@ -158,7 +149,7 @@ impl StateMachine {
             }
             Some(TransactionRecord::Prepared(prepared)) => TransactionState::Promised { home: prepared.home },
             Some(TransactionRecord::Resolved { .. }) => return Ok(None),
-            None if self.age_without_record(id, self.time()) == Age::Past => TransactionState::Expired,
+            None if self.age(id, self.time()) == Age::Past => TransactionState::Expired,
             None => TransactionState::NotSeen,
         }))
     }

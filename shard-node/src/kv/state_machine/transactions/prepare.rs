@@ -318,7 +318,7 @@ impl StateMachine {
     }
 
     fn refused_by_age(&self, id: TransactionId, moment: Moment) -> Option<ApplyRejection> {
-        match self.age_without_record(id, moment.time) {
+        match self.age(id, moment.time) {
             Age::Past => Some(ApplyRejection::OutcomeExpired),
             Age::Future => Some(ApplyRejection::TransactionOfTheFuture),
             Age::Now => None,

@@ -20,12 +20,6 @@ impl Found {
     pub(super) fn of(answer: Answer) -> Self {
         let text = |value: &Bytes| String::from_utf8(value.to_vec()).unwrap();
         match answer {
-            Answer::Values(values) => Self {
-                values: (values[0].iter())
-                    .map(|one| (text(&one.value), one.expires_at_ms))
-                    .collect(),
-                context: Bytes::new(),
-            },
             Answer::Objects(objects) => Self {
                 values: (objects[0].values.iter())
                     .map(|one| (text(&one.value), one.expires_at_ms))
@@ -38,13 +32,11 @@ impl Found {
 }
 
 /// A read that sees every acknowledged write.
-pub(super) fn get(key: &str, is_leaderless: bool) -> Operation {
-    let level = if is_leaderless {
-        Level::Session
-    } else {
-        Level::Linearizable
-    };
-    Operation::Read(ReadRequest::new(level, Query::get(vec![key.to_owned().into()])))
+pub(super) fn get(key: &str) -> Operation {
+    Operation::Read(ReadRequest::new(
+        Level::Session,
+        Query::get(vec![key.to_owned().into()]),
+    ))
 }
 
 enum Stage {
@@ -124,12 +116,10 @@ impl Client {
         let behind = if world.below(3) == 0 { world.below(6) } else { 0 };
         let map = world.old_map(behind);
         let group = map.group_of(KEYSPACE, self.key.as_bytes()).unwrap();
-        let (replicas, is_leaderless) = (map.replicas(group), map.is_leaderless(group));
-        let any = replicas[world.below(replicas.len() as u64) as usize];
-        let node = world.configurations[&group].primary.unwrap_or(any);
+        let replicas = map.replicas(group);
+        let node = replicas[world.below(replicas.len() as u64) as usize];
         let operation = match std::mem::replace(&mut self.stage, Stage::Reading) {
-            // A read from an ordered group has no context, so it is repeated if the key is now in a leaderless group.
-            Stage::Holding(context) if self.is_counter || !(is_leaderless && context.is_empty() && self.exists()) => {
+            Stage::Holding(context) => {
                 let value = (self.is_counter || world.below(4) > 0).then_some(world.ms);
                 self.stage = Stage::Writing(value);
                 let op = match value {
@@ -141,13 +131,9 @@ impl Client {
                 };
                 Operation::Write(vec![WriteRequest::new(None, vec![op])])
             }
-            _ => get(&self.key, is_leaderless),
+            _ => get(&self.key),
         };
         self.pending = Some((world.request(&map, group, node, operation), world.ms));
-    }
-
-    fn exists(&self) -> bool {
-        self.acknowledged.is_some() || !self.unknown.is_empty()
     }
 
     /// Checks that the acknowledged write is present, and that no replaced value has returned.

@@ -130,7 +130,7 @@ impl World {
             let replicas = placed.replicas.clone();
             if known.is_none() {
                 self.store_configuration(*group, configuration);
-            } else if map.is_leaderless(*group) && configuration.replicas.len() != replicas.len() {
+            } else if configuration.replicas.len() != replicas.len() {
                 let in_sync = configuration.in_sync.iter().filter(|one| replicas.contains(&one.node));
                 let in_sync = in_sync.copied().collect();
                 let changed = GroupConfiguration {
@@ -362,7 +362,7 @@ impl World {
                 Some(None) => None,
                 None | Some(Some(Err(_))) => {
                     let (map, operation) = (self.map(), Operation::Move(Box::new(operation.clone())));
-                    let node = self.configurations[to].primary.unwrap_or(map.replicas(*to)[0]);
+                    let node = map.replicas(*to)[0];
                     running.request = Some(self.request(&map, *to, node, operation));
                     None
                 }
