@@ -183,7 +183,7 @@ mod tests {
                     upon_expired: Some(Version(8)),
                     record: Some(ValueRecord {
                         version: Version(9),
-                        content: Content::Tombstone,
+                        content: Content::Tombstone { until_ms: 0 },
                     }),
                 },
                 Became {

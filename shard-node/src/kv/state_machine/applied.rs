@@ -15,7 +15,7 @@ pub(super) fn size_of(key: &[u8], record: Option<&ValueRecord>) -> DataSize {
             keys: 1,
             bytes: (key.len() + value.len()) as u64,
         },
-        Some(Content::Tombstone) | None => DataSize::default(),
+        Some(Content::Tombstone { .. }) | None => DataSize::default(),
     }
 }
 

@@ -113,7 +113,7 @@ impl Made<'_> {
                 version,
                 expires_at_ms,
             }),
-            Content::Tombstone => ChangeKind::Delete { version },
+            Content::Tombstone { .. } => ChangeKind::Delete { version },
         };
         self.push(key, kind);
     }

@@ -1,16 +1,16 @@
 //! Records that are due at a replicated time: values that expire and tombstones that are no longer needed.
 //!
-//! The due index maps (time, key) to a version. Overwriting a value leaves its index entry in place. When that entry
-//! becomes due, its version no longer matches, so the sweep ignores it. Each log entry sweeps a bounded number of due
-//! records, the same number on every replica. Until it is swept, an expired value stays stored but invisible.
+//! The due index lists times and keys. An entry only says when to look at a key: the key's record decides what is due.
+//! Entries of overwritten records stay in the index, and versions cannot tell them apart, because all writes of a log
+//! entry share one version. Each log entry sweeps a bounded number of due records, the same number on every replica.
+//! Until it is swept, an expired value stays stored but invisible.
 
 use super::applied::size_of;
 use super::retry::Place;
 use super::value::{Content, ValueRecord};
 use super::{Moment, StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, put_varint};
+use bytes::{Buf, Bytes};
 use fulcrum_types::{DataSize, ReplicatedTime, Version};
 
 /// Sentinel due time for when no record is scheduled.
@@ -28,27 +28,12 @@ impl StateMachine {
     }
 
     /// Schedules a key to be checked at `at_ms`.
-    pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version) {
-        self.put_due(store, at_ms, key, version, false);
-    }
-
-    /// Schedules the expiry of a value whose slot is moving. Unlike other entries, this one never removes a tombstone:
-    /// an import can replace the value with a tombstone of the same version.
-    pub(super) fn schedule_moving(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version) {
-        self.put_due(store, at_ms, key, version, true);
-    }
-
-    fn put_due(&mut self, store: &mut Store, at_ms: u64, key: &[u8], version: Version, only_expiry: bool) {
+    pub(super) fn schedule(&mut self, store: &mut Store, at_ms: u64, key: &[u8]) {
         let mut own = Vec::with_capacity(8 + key.len());
         own.extend_from_slice(&at_ms.to_be_bytes());
         own.extend_from_slice(key);
-        let mut record = BytesMut::with_capacity(10);
-        put_varint(&mut record, version.0);
-        if only_expiry {
-            record.put_u8(1);
-        }
         let key = state_key(self.group, self.generation, StateKind::Due, &own);
-        store.put(Space::State, key, record.freeze());
+        store.put(Space::State, key, Bytes::new());
         self.next_due_ms = self.next_due_ms.min(at_ms);
     }
 
@@ -68,26 +53,20 @@ impl StateMachine {
     }
 
     fn handle_due(&mut self, store: &mut Store, moment: Moment, entry: DueEntry) -> Result<(), StorageError> {
-        let (key, at_ms, now) = (entry.own, entry.at_ms, moment.time);
-        let mut decoder = Decoder::new(entry.value);
-        let version = Version(decoder.varint().map_err(|e| damaged("expiry index", e))?);
-        let only_expiry = !decoder.is_empty();
-        let Some(record) = self.read_record(store, &key)?.filter(|r| r.version == version) else {
+        let (key, now) = (entry.own, moment.time);
+        let Some(record) = self.read_record(store, &key)? else {
             return Ok(());
         };
+        let version = record.version;
         let replaced = size_of(&key, Some(&record));
         match record.content {
             // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
             // absent key with that version both before and after the removal.
-            //
-            // If a log entry writes a key twice, both writes have the same version. `at_ms` may be the obsolete expiry
-            // time of the first write, so compare the expiry times as well as the versions.
-            Content::Value { expires_at_ms, .. } if expires_at_ms != at_ms && !only_expiry => {}
             Content::Value { .. } if record.expired(now).is_none() => {}
             Content::Value { expires_at_ms, .. } if !self.serves_keys([&key].into_iter()) => {
                 if self.is_moving(&key) {
                     let delay = (now.0 - expires_at_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
-                    self.schedule_moving(store, now.0.saturating_add(delay), &key, version);
+                    self.schedule(store, now.0.saturating_add(delay), &key);
                 }
             }
             Content::Value { .. } => {
@@ -95,8 +74,8 @@ impl StateMachine {
                 self.bury(store, &key, replaced, version, now);
                 self.annotation.expired.push((key, version));
             }
-            Content::Tombstone if only_expiry => {}
-            Content::Tombstone => {
+            Content::Tombstone { until_ms } if until_ms > now.0 => {}
+            Content::Tombstone { .. } => {
                 self.cache.forget(&key);
                 store.delete(Space::State, self.value_key(&key));
             }
@@ -113,12 +92,13 @@ impl StateMachine {
         version: Version,
         now: ReplicatedTime,
     ) {
+        let until_ms = now.0.saturating_add(self.limits.tombstone_ms());
         let tombstone = ValueRecord {
             version,
-            content: Content::Tombstone,
+            content: Content::Tombstone { until_ms },
         };
         self.write_record(store, key, replaced, &tombstone);
-        self.schedule(store, now.0.saturating_add(self.limits.tombstone_ms()), key, version);
+        self.schedule(store, until_ms, key);
     }
 }
 
@@ -136,7 +116,6 @@ pub(super) struct DueEntry {
     pub(super) index_key: Bytes,
     /// The part of the key after the time.
     pub(super) own: Bytes,
-    pub(super) value: Bytes,
 }
 
 /// Returns up to `most` entries that are due at `now`. The index must have no live entries before `from_ms`. The scan
@@ -157,7 +136,7 @@ pub(super) fn due(
         next_ms: NEVER,
     };
     for record in reader.range(Space::State, &start, &end) {
-        let (index_key, value) = record?;
+        let (index_key, _) = record?;
         let (at_ms, own) = split(&index_key)?;
         if due.entries.len() == most || at_ms > now.0 {
             due.next_ms = at_ms;
@@ -167,7 +146,6 @@ pub(super) fn due(
             at_ms,
             index_key,
             own,
-            value,
         });
     }
     Ok(due)

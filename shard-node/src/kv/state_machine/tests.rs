@@ -220,6 +220,33 @@ fn an_expired_value_leaves_a_tombstone_that_is_removed_later() {
 }
 
 #[test]
+fn a_tombstone_stays_for_its_whole_retention_if_one_entry_writes_its_key_several_times() {
+    // Each case has the writes of one entry at time 1,000, and the time at which the key loses its value.
+    for (ops, gone_ms) in [
+        (vec![put_for("a", "x", 50), delete("a")], 1000),
+        (vec![put_for("a", "x", 20), put_for("a", "y", 50)], 1050),
+        (vec![delete("a"), put_for("a", "x", 50)], 1050),
+        (vec![put_for("a", "x", 80), delete("a"), put_for("a", "y", 50)], 1050),
+    ] {
+        let alone = |op: &WriteOp| WriteRequest::new(None, vec![op.clone()]);
+        let coalesced = Payload::Command(encode_writes(&ops.iter().map(alone).collect::<Vec<_>>()));
+        for payload in [writes(None, ops.clone()), coalesced] {
+            let mut bench = Bench::new(Limits {
+                tombstones: Duration::from_millis(100),
+                ..Limits::default()
+            });
+            bench.apply(1000, payload).unwrap();
+            for time in (1000..=1200).step_by(10) {
+                bench.apply(time, Payload::Noop).unwrap();
+                let expected = usize::from(time < gone_ms + 100);
+                assert_eq!(bench.count(StateKind::Value), expected, "{ops:?} at {time}");
+            }
+            assert_eq!(bench.count(StateKind::Due), 0);
+        }
+    }
+}
+
+#[test]
 fn the_expiry_of_an_overwritten_value_does_not_remove_the_new_value() {
     let mut bench = Bench::new(Limits::default());
     bench.write(1000, None, put_for("a", "x", 50));

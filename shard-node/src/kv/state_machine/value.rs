@@ -20,8 +20,8 @@ pub(super) struct ValueRecord {
 pub(super) enum Content {
     /// A value. An `expires_at_ms` of 0 means that it never expires.
     Value { value: Bytes, expires_at_ms: u64 },
-    /// The key was deleted or has expired.
-    Tombstone,
+    /// The key was deleted or has expired. The group keeps the record until `until_ms`, which is 0 in an intent.
+    Tombstone { until_ms: u64 },
 }
 
 impl ValueRecord {
@@ -57,10 +57,11 @@ impl ValueRecord {
                 buffer.put_slice(value);
                 buffer.freeze()
             }
-            Content::Tombstone => {
-                let mut buffer = BytesMut::with_capacity(11);
+            Content::Tombstone { until_ms } => {
+                let mut buffer = BytesMut::with_capacity(21);
                 buffer.put_u8(TOMBSTONE);
                 put_varint(&mut buffer, self.version.0);
+                put_varint(&mut buffer, *until_ms);
                 buffer.freeze()
             }
         }
@@ -82,7 +83,9 @@ impl ValueRecord {
                     expires_at_ms,
                 }
             }
-            TOMBSTONE => Content::Tombstone,
+            TOMBSTONE => Content::Tombstone {
+                until_ms: decoder.varint()?,
+            },
             other => return Err(Malformed::Tag(other)),
         };
         decoder.finish()?;

@@ -143,7 +143,7 @@ impl StateMachine {
         let record = ValueRecord { version, content };
         self.write_record(store, &op.key, replaced, &record);
         if expires_at_ms != 0 {
-            self.schedule(store, expires_at_ms, &op.key, version);
+            self.schedule(store, expires_at_ms, &op.key);
         }
         if op.is_increment() {
             self.annotation.incremented.push((number, record));
@@ -177,10 +177,12 @@ impl StateMachine {
 fn effect_of(mutation: &Mutation, current: Option<&Versioned>, moment: Moment) -> (Option<Content>, WriteOutcome) {
     let version = moment.version;
     let Mutation::Increment { by } = *mutation else {
-        let content = mutation.value().map_or(Content::Tombstone, |value| Content::Value {
-            value: value.clone(),
-            expires_at_ms: mutation.expires_at_ms(moment.time.0),
-        });
+        let content = mutation
+            .value()
+            .map_or(Content::Tombstone { until_ms: 0 }, |value| Content::Value {
+                value: value.clone(),
+                expires_at_ms: mutation.expires_at_ms(moment.time.0),
+            });
         let existed = current.is_some();
         return (Some(content), WriteOutcome::Applied { version, existed });
     };

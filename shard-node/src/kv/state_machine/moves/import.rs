@@ -129,14 +129,18 @@ impl StateMachine {
             store.delete(Space::State, self.value_key(key));
             return Ok(());
         };
-        store.put(Space::State, self.value_key(key), encoded);
-        match content {
-            Content::Value { expires_at_ms: 0, .. } => {}
-            Content::Value { expires_at_ms, .. } => self.schedule_moving(store, expires_at_ms, key, version),
-            Content::Tombstone => {
-                let at_ms = moment.time.0.saturating_add(self.limits.tombstone_ms());
-                self.schedule(store, at_ms, key, version);
+        let (encoded, due_ms) = match content {
+            Content::Value { expires_at_ms, .. } => (encoded, expires_at_ms),
+            Content::Tombstone { until_ms } => {
+                // This group's time can be ahead of the source's, so the retention starts again.
+                let until_ms = until_ms.max(moment.time.0.saturating_add(self.limits.tombstone_ms()));
+                let content = Content::Tombstone { until_ms };
+                (ValueRecord { version, content }.encode(), until_ms)
             }
+        };
+        store.put(Space::State, self.value_key(key), encoded);
+        if due_ms != 0 {
+            self.schedule(store, due_ms, key);
         }
         Ok(())
     }

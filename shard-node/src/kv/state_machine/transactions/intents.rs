@@ -46,7 +46,7 @@ impl StateMachine {
                 value: value.clone(),
                 expires_at_ms: write.mutation.expires_at_ms(now.0),
             },
-            None => Content::Tombstone,
+            None => Content::Tombstone { until_ms: 0 },
         };
         let record = ValueRecord { version, content }.encode();
         let mut buffer = BytesMut::with_capacity(ID_BYTES + record.len());
@@ -105,12 +105,12 @@ impl StateMachine {
             Content::Value { expires_at_ms, .. } => {
                 self.write_record(store, key, replaced, &record);
                 if *expires_at_ms != 0 {
-                    self.schedule(store, *expires_at_ms, key, record.version);
+                    self.schedule(store, *expires_at_ms, key);
                 }
             }
-            Content::Tombstone => self.bury(store, key, replaced, record.version, now),
+            Content::Tombstone { .. } => self.bury(store, key, replaced, record.version, now),
         }
-        let noticed = existed || !matches!(record.content, Content::Tombstone);
+        let noticed = existed || !matches!(record.content, Content::Tombstone { .. });
         self.annotation.became.push(Became {
             key: key.clone(),
             upon_expired,
