@@ -10,7 +10,7 @@ use crate::records::KeyValueRecord;
 use bytes::Bytes;
 use fulcrum_client::{BatchWriteResult, Error, Keyspace, KeyspaceOptions};
 use fulcrum_common::clock::{Clock, SystemClock};
-use fulcrum_types::{Conflicts, ErrorAction, Level, MAX_SIBLINGS, Mono, Mutation, RequestError, WriteOp, WriteOutcome};
+use fulcrum_types::{Conflicts, ErrorAction, Level, Mono, Mutation, RequestError, Version, WriteOp, WriteOutcome};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -122,10 +122,9 @@ pub async fn load(
         workers.spawn(async move {
             let batch = batches.next().await;
             let keys: Vec<Bytes> = batch.iter().map(|numbered| numbered.record.key.clone()).collect();
-            let (at_end, mut count) = (batch.is_empty(), 0);
-            for (kind, records) in requests(batch, options.values, &refused) {
-                count += write(&keyspace, kind, records, &observe, &refused).await;
-            }
+            let (count, failed) = write_batch(&keyspace, &batch, options.values, &observe).await;
+            refused.lock().unwrap_or_else(PoisonError::into_inner).extend(failed);
+            let at_end = batch.is_empty();
             batches.release(&keys);
             BatchProgress { count, at_end }
         });
@@ -192,7 +191,7 @@ impl Batches {
         let mut source = self.source.lock().await;
         let mut batch: Vec<NumberedRecord> = Vec::with_capacity(self.most);
         let mut bytes = 0;
-        while batch.len() < self.most + if self.keeps_siblings { MAX_SIBLINGS } else { 0 } {
+        while batch.len() < self.most || self.keeps_siblings {
             let next = match source.held.take() {
                 Some(held) => Some(held),
                 None => source.records.recv().await,
@@ -262,7 +261,7 @@ enum WriteKind {
 fn requests(
     batch: Vec<NumberedRecord>,
     values: LoadedValues,
-    refused: &Mutex<VecDeque<RejectedRecord>>,
+    refused: &mut Vec<RejectedRecord>,
 ) -> Vec<(WriteKind, Vec<NumberedRecord>)> {
     match values {
         LoadedValues::Single => vec![(WriteKind::Replace, batch)],
@@ -289,7 +288,7 @@ fn requests(
                 line: numbered.line,
                 error: Error::Request(RequestError::Invalid { reason: reason.into() }),
             });
-            refused.lock().unwrap_or_else(PoisonError::into_inner).extend(rejected);
+            refused.extend(rejected);
             vec![(WriteKind::SetCounters, counters)]
         }
     }
@@ -315,13 +314,68 @@ async fn set_counters(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<B
     keyspace.batch_write(increments).await
 }
 
-/// Sends one request and retries its failed records. Returns the number of records written.
+/// Adds each record as a sibling. The merge of a partition can exceed the sibling limits, so the records beyond them
+/// are sent again with a restore context.
+async fn add_siblings(keyspace: &Keyspace, batch: &[NumberedRecord]) -> Result<BatchWriteResult, Error> {
+    let mut written = keyspace.batch_write(batch.iter().map(put)).blind().await?;
+    let all = batch.iter().zip(&mut written.items);
+    let beyond: Vec<_> = all
+        .filter(|(_, item)| **item == Err(RequestError::TooManySiblings))
+        .collect();
+    if beyond.is_empty() {
+        return Ok(written);
+    }
+    let context = WriteOp::restore_context(Version(0));
+    let puts = beyond
+        .iter()
+        .map(|(record, _)| put(record).with_context(context.clone()));
+    let again = keyspace.batch_write(puts).await;
+    for (place, (_, item)) in beyond.into_iter().enumerate() {
+        *item = match &again {
+            Ok(again) => again.items[place].clone(),
+            Err(Error::Request(error)) => Err(error.clone()),
+            Err(other) => Err(RequestError::Unknown {
+                reason: other.to_string(),
+            }),
+        };
+    }
+    Ok(written)
+}
+
+/// Sends the requests of a batch. Returns the number of records written, and the records that failed.
+///
+/// Repeating one sibling could store it twice. After such a failure, the whole batch starts again, and its first
+/// request replaces the siblings that were stored.
+async fn write_batch(
+    keyspace: &Keyspace,
+    batch: &[NumberedRecord],
+    values: LoadedValues,
+    observe: &Observe,
+) -> (u64, Vec<RejectedRecord>) {
+    let mut round = 1;
+    'again: loop {
+        let (mut count, mut failed) = (0, Vec::new());
+        for (kind, records) in requests(batch.to_vec(), values, &mut failed) {
+            let known = failed.len();
+            count += write(keyspace, kind, records, observe, &mut failed).await;
+            let is_temporary = failed[known..].iter().any(|one| worth_repeating(&one.error));
+            if kind == WriteKind::AddSiblings && is_temporary && round < ROUNDS {
+                tokio::time::sleep(PAUSE * round).await;
+                round += 1;
+                continue 'again;
+            }
+        }
+        return (count, failed);
+    }
+}
+
+/// Sends one request, and retries the failed records that replace a value. Returns the number of records written.
 async fn write(
     keyspace: &Keyspace,
     kind: WriteKind,
     mut batch: Vec<NumberedRecord>,
     observe: &Observe,
-    refused: &Mutex<VecDeque<RejectedRecord>>,
+    refused: &mut Vec<RejectedRecord>,
 ) -> u64 {
     let mut count = 0;
     for round in 1.. {
@@ -331,7 +385,7 @@ async fn write(
         let began = SystemClock.now().mono;
         let answer = match kind {
             WriteKind::Replace => keyspace.batch_write(batch.iter().map(put)).await,
-            WriteKind::AddSiblings => keyspace.batch_write(batch.iter().map(put)).blind().await,
+            WriteKind::AddSiblings => add_siblings(keyspace, &batch).await,
             WriteKind::SetCounters => set_counters(keyspace, &batch).await,
         };
         let ended = SystemClock.now().mono;
@@ -342,9 +396,9 @@ async fn write(
             answer: &answer,
         });
         let sent = batch.len() as u64;
-        let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind != WriteKind::SetCounters);
+        let (again, lost) = sort_out(batch, answer, round < ROUNDS && kind == WriteKind::Replace);
         count += sent - (again.len() + lost.len()) as u64;
-        refused.lock().unwrap_or_else(PoisonError::into_inner).extend(lost);
+        refused.extend(lost);
         batch = again;
         if !batch.is_empty() {
             tokio::time::sleep(PAUSE * round).await;
@@ -479,7 +533,7 @@ mod tests {
             keeps_siblings: true,
             ..Batches::new(records, 2)
         };
-        let sent = requests(batches.next().await, LoadedValues::Siblings, &Mutex::default());
+        let sent = requests(batches.next().await, LoadedValues::Siblings, &mut Vec::new());
         let sizes: Vec<_> = sent.iter().map(|(kind, records)| (*kind, records.len())).collect();
         let added = (WriteKind::AddSiblings, 1);
         assert_eq!(sizes, [(WriteKind::Replace, 2), added, added]);

@@ -421,6 +421,8 @@ pub struct Keyspace {
     pub alteration: Alteration,
     /// The progress and history of `fulcrum keyspace scale`.
     pub scaling: Scaling,
+    /// The version base with which every group starts. It is 0 unless a dropped keyspace had the same name.
+    pub version_base: u64,
 }
 
 impl Keyspace {

@@ -5,6 +5,7 @@
 //! [`crate::metadata::ClusterStore`] commits the changed copy to the metadata store.
 
 mod plan;
+mod removed;
 mod scaling;
 
 pub use scaling::ScaleRequest;
@@ -275,6 +276,8 @@ pub struct ClusterMap {
     /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
     /// number of ids.
     pub(crate) drained: BTreeMap<GroupId, u64>,
+    /// The names of dropped keyspaces.
+    pub(crate) dropped_names: BTreeSet<String>,
     by_name: BTreeMap<String, KeyspaceId>,
 }
 
@@ -291,6 +294,7 @@ impl ClusterMap {
             next_keyspace: KeyspaceId(1),
             next_group: GroupId(1),
             drained: BTreeMap::new(),
+            dropped_names: BTreeSet::new(),
             by_name: BTreeMap::new(),
         }
     }
@@ -348,21 +352,6 @@ impl ClusterMap {
     #[must_use]
     pub fn group_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<GroupId> {
         Some(self.keyspace(keyspace)?.group_of(key))
-    }
-
-    /// Returns whether a group existed and was removed. Group ids are never reused.
-    #[must_use]
-    pub fn is_removed(&self, group: GroupId) -> bool {
-        group < self.next_group && !self.groups.contains_key(&group)
-    }
-
-    /// Returns whether a group was removed cleanly. A removal is clean if all participants had already resolved every
-    /// transaction that the group committed. Such a group therefore cannot have committed a transaction that is still
-    /// in doubt.
-    #[must_use]
-    pub fn is_drained(&self, group: GroupId) -> bool {
-        let run = self.drained.range(..=group).next_back();
-        run.is_some_and(|(first, length)| group.0 - first.0 < *length)
     }
 
     /// Returns the dropped keyspaces that still have groups.
@@ -492,6 +481,7 @@ impl ClusterMap {
             dropping: false,
             alteration: Default::default(),
             scaling: Default::default(),
+            version_base: 0,
         });
         Ok(keyspace)
     }
@@ -587,6 +577,9 @@ impl ClusterMap {
     /// transactions that the groups committed.
     pub fn finish_drop(&mut self, id: KeyspaceId, drained: bool) -> Vec<GroupId> {
         let groups: Vec<GroupId> = self.groups_of(id).collect();
+        if let Some(name) = self.keyspace(id).map(|keyspace| keyspace.name.clone()) {
+            self.note_dropped(name);
+        }
         self.remove_by_id(id);
         if drained {
             groups.iter().for_each(|group| self.note_drained(*group));
@@ -598,15 +591,6 @@ impl ClusterMap {
     pub fn remove_keyspace(&mut self, name: &str) -> Result<(KeyspaceId, Vec<GroupId>), MapError> {
         let id = self.begin_drop(name)?;
         Ok((id, self.finish_drop(id, false)))
-    }
-
-    fn note_drained(&mut self, group: GroupId) {
-        match self.drained.range_mut(..group).next_back() {
-            Some((first, length)) if first.0 + *length == group.0 => *length += 1,
-            _ => {
-                self.drained.insert(group, 1);
-            }
-        }
     }
 
     /// Removes a keyspace and its groups, if it exists.

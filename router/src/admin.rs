@@ -273,7 +273,8 @@ impl v1::admin_server::Admin for AdminService {
         let arguments = json!({"name": name, "spec": chosen(request.get_ref().spec.as_ref())});
         let work = async {
             let options = spec.resolve().map_err(|error| invalid(error.to_string()))?;
-            let (id, created) = self.store.create_keyspace(name, options).await.map_err(store_error)?;
+            let created = self.store.create_keyspace_at(name, options, self.clock.now().wall_ms);
+            let (id, created) = created.await.map_err(store_error)?;
             self.wait_for_map(created.version(), until).await;
             let keyspace = created
                 .keyspace(id)

@@ -161,8 +161,8 @@ pub fn read(input: &mut impl Read, number: u64) -> Result<Block, Damage> {
     let records_bytes = fields.get_u32_le() as usize;
     let count = fields.get_u32_le();
     let stored = fields.get_u32_le();
-    // Compression can enlarge incompressible content slightly, so allow 1 % more.
-    if length > BLOCK_BYTES_MAX + BLOCK_BYTES_MAX / 100 || records_bytes > BLOCK_BYTES_MAX {
+    // Deflate can spend 9 bits on each byte of incompressible content.
+    if length > BLOCK_BYTES_MAX + BLOCK_BYTES_MAX / 4 || records_bytes > BLOCK_BYTES_MAX {
         return Err(Damage::Block(number));
     }
     let mut content = vec![0; length];

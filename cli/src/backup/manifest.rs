@@ -72,6 +72,8 @@ pub struct GroupEntry {
     pub keys: u64,
     /// Total size of keys and values in bytes.
     pub bytes: u64,
+    /// The highest version of a saved value.
+    pub highest_version: u64,
     /// Data files of the group, in key order.
     pub files: Vec<FileEntry>,
 }

@@ -2,7 +2,6 @@
 //! file.
 
 use super::check::{self, Problem};
-use super::file::Damage;
 use super::manifest::{
     FORMAT, GroupEntry, KeyspaceEntry, KeyspaceSettings, MANIFEST, MANIFEST_SUM, Manifest, checksum,
 };
@@ -10,6 +9,7 @@ use super::reader::DataFile;
 use super::writer::{BackupWriter, GroupWriter};
 use super::{KeyValueRecord, file};
 use bytes::Bytes;
+use file::Damage;
 use fulcrum_common::keyspace::KeyspaceOptions;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,6 +44,7 @@ fn group(folder: &Path, id: u64, keys: std::ops::Range<u64>) -> GroupEntry {
         epoch: 1,
         index: 7,
         time_ms: 9,
+        highest_version: 0,
         keys: 0,
         bytes: 0,
         files: Vec::new(),
@@ -116,6 +117,25 @@ fn problems(folder: &Path) -> Vec<Problem> {
 fn names_it(problems: &[Problem], name: &str) -> bool {
     let name = if name == MANIFEST_SUM { MANIFEST } else { name };
     problems[0].file == name && !problems[0].remedy.is_empty()
+}
+
+#[test]
+fn the_largest_block_is_readable_if_it_does_not_compress() {
+    use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+    let noise = |bytes: usize| {
+        let hashes = (0..bytes / 8).map(|number| xxhash_rust::xxh3::xxh3_64(&(bytes + number).to_le_bytes()));
+        Bytes::from_iter(hashes.flat_map(u64::to_le_bytes))
+    };
+    let mut content = bytes::BytesMut::new();
+    let sizes = [(8, file::BLOCK_BYTES - 32), (MAX_KEY_BYTES, MAX_VALUE_BYTES)];
+    let records = sizes.map(|(key, value)| KeyValueRecord {
+        key: noise(key),
+        value: noise(value),
+        expires_at_ms: u64::MAX,
+    });
+    (records.iter()).for_each(|record| file::put_record(&mut content, record));
+    let block = file::records(&content, 2).unwrap();
+    assert!(file::read(&mut &block[..], 1) == Ok(file::Block::Records(records.into())));
 }
 
 #[test]
@@ -397,6 +417,7 @@ fn keys_out_of_order_are_detected() {
         epoch: 1,
         index: 7,
         time_ms: 9,
+        highest_version: 0,
         keys,
         bytes,
         files: writer.finish().unwrap(),

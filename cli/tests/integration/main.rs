@@ -6,6 +6,7 @@ mod encryption;
 mod end_to_end;
 mod records;
 mod replay;
+mod restore;
 mod scale;
 mod siblings;
 mod support;

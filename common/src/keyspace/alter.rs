@@ -193,6 +193,7 @@ mod tests {
             dropping: false,
             alteration: Alteration::default(),
             scaling: Default::default(),
+            version_base: 0,
         }
     }
 

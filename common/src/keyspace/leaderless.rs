@@ -90,7 +90,7 @@ impl Keyspace {
     pub fn check_write(&self, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
         let options = &self.options;
         if options.mode.is_ordered() {
-            self.reject_if(!op.context.is_empty(), Feature::CausalContexts)?;
+            self.reject_if(!op.context.is_empty() && !op.is_restore(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);
         }
         if op.condition != Condition::None {

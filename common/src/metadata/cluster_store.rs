@@ -47,6 +47,8 @@ const EVENTS_BUFFERED: usize = 256;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
+type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
+
 /// Reason why cluster metadata could not be read or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StoreError {
@@ -310,17 +312,19 @@ impl ClusterStore {
         })
     }
 
-    /// Creates a keyspace with all its groups. Returns its id and the new map.
-    pub async fn create_keyspace(
-        &self,
-        name: &str,
-        options: KeyspaceOptions,
-    ) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
+    /// Like [`Self::create_keyspace_at`], for a name that no keyspace had before.
+    pub async fn create_keyspace(&self, name: &str, options: KeyspaceOptions) -> CreatedKeyspace {
+        self.create_keyspace_at(name, options, 0).await
+    }
+
+    /// Creates a keyspace with all its groups at the wall clock time `now_ms`. Returns its id and the new map.
+    pub async fn create_keyspace_at(&self, name: &str, options: KeyspaceOptions, now_ms: u64) -> CreatedKeyspace {
         let (live, drained) = self.live_and_drained().await?;
         let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
             map.skip_ids(self.id_gap());
             let unfit = map.unfit(&live, &drained);
             let id = map.add_keyspace_beside(name, options.clone(), &unfit)?;
+            map.continue_versions(id, now_ms);
             for group in map.groups_of(id) {
                 ops.push(self.put_first_configuration(map, group)?);
             }

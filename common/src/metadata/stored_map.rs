@@ -37,6 +37,8 @@ struct HeadV2 {
     /// consecutive ids: `(first group, length)`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     drained: Vec<(u64, u64)>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    dropped_names: BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -65,6 +67,8 @@ struct PartV1 {
     mode_change: Option<ModeChangeV1>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scaling: Option<ScalingV1>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    version_base: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -250,6 +254,7 @@ impl MapReader {
         self.map.nodes = nodes_from(stored.nodes);
         self.map.next_keyspace = KeyspaceId(stored.next_keyspace);
         self.map.next_group = GroupId(stored.next_group);
+        self.map.dropped_names = stored.dropped_names;
         let drained = stored.drained.into_iter();
         self.map.drained = drained.map(|(first, length)| (GroupId(first), length)).collect();
         Ok(Head::Split)
@@ -326,6 +331,7 @@ pub(super) fn put_head(keys: &MapKeys, map: &ClusterMap) -> Result<Op, StoreErro
         next_keyspace: map.next_keyspace.0,
         next_group: map.next_group.0,
         drained: map.drained.iter().map(|(first, length)| (first.0, *length)).collect(),
+        dropped_names: map.dropped_names.clone(),
     };
     Ok(Op::put(keys.head.clone(), encode(&keys.head, &head)?))
 }
@@ -366,6 +372,7 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         initial_mode: keyspace.alteration.initial_mode.map(|mode| mode.to_string()),
         mode_change: keyspace.alteration.mode_change.map(ModeChangeV1::of),
         scaling: was_scaled.then(|| ScalingV1::of(&keyspace.scaling)),
+        version_base: Some(keyspace.version_base).filter(|base| *base > 0),
     };
     encode(key, &part)
 }
@@ -399,6 +406,7 @@ fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<Gro
             mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
         },
         scaling: stored.scaling.map(ScalingV1::decode).unwrap_or_default(),
+        version_base: stored.version_base.unwrap_or(0),
     };
     let groups = stored.groups.into_iter().map(|(group, stored)| {
         let replicas = stored.replicas.into_iter().map(NodeId).collect();
@@ -439,6 +447,7 @@ fn whole_from(found: &KeyValue, version: MapVersion) -> Result<ClusterMap, Store
             dropping: false,
             alteration: Default::default(),
             scaling: Default::default(),
+            version_base: 0,
         });
     }
     Ok(map)

@@ -240,6 +240,7 @@ fn keyspace_from_wire(wire: v1::cluster_map::Keyspace) -> Result<Keyspace, Malfo
         options: options.try_into()?,
         slots: slots.ok_or_else(|| Malformed("keyspace.slots must contain one group for each slot".into()))?,
         dropping: false,
+        version_base: 0,
         alteration: Alteration::default(),
         scaling: Scaling {
             current,

@@ -2,12 +2,12 @@
 //! processing.
 //!
 //! A conditional write or an increment also requires the read right, because its outcome reveals data. Looking up the
-//! outcome of a write or transaction requires the write right.
+//! outcome of a write or transaction requires the write right. A write of a restore requires the admin right.
 
 use super::status::error_to_status;
 use super::v1;
 use crate::auth::{Caller, Grant, Scope};
-use fulcrum_types::{RequestError, Right};
+use fulcrum_types::{RequestError, Right, WriteOp};
 use tonic::{Request, Status};
 
 /// A request that requires rights.
@@ -28,6 +28,13 @@ pub fn permitted<T: Needs>(request: Request<T>) -> Result<T, Status> {
     let request = request.into_inner();
     let checked = request.check(&caller);
     checked.map(|()| request).map_err(|error| error_to_status(&error))
+}
+
+fn with_context(caller: &Caller, keyspace: &str, context: &[u8]) -> Result<(), RequestError> {
+    match WriteOp::restore_floor(context) {
+        Some(_) => caller.may(Right::Admin, keyspace),
+        None => Ok(()),
+    }
 }
 
 impl Needs for v1::GetRequest {
@@ -56,12 +63,14 @@ impl Needs for v1::WatchRequest {
 
 impl Needs for v1::PutRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        with_context(caller, &self.keyspace, &self.context)?;
         write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
 
 impl Needs for v1::DeleteRequest {
     fn check(&self, caller: &Caller) -> Result<(), RequestError> {
+        with_context(caller, &self.keyspace, &self.context)?;
         write(caller, &self.keyspace, is_conditional(self.condition.as_ref()))
     }
 }
@@ -77,6 +86,7 @@ impl Needs for v1::BatchWriteRequest {
         let reveals_data = |one: &v1::Write| {
             is_conditional(one.condition.as_ref()) || matches!(one.mutation, Some(v1::write::Mutation::Increment(_)))
         };
+        (self.writes.iter()).try_for_each(|one| with_context(caller, &self.keyspace, &one.context))?;
         write(caller, &self.keyspace, self.writes.iter().any(reveals_data))
     }
 }

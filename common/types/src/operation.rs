@@ -119,6 +119,18 @@ impl Mutation {
     }
 }
 
+/// The first bytes of a [restore context](WriteOp::restore_context). No causal context begins with them.
+const RESTORE_TAG: &[u8] = b"restore:";
+
+impl Version {
+    /// The time in microseconds, as a version. A group writes less than one log entry per microsecond, so its versions
+    /// stay below this bound. The bound fits a JSON number until the year 2255.
+    #[must_use]
+    pub const fn bound_at(time_ms: u64) -> Self {
+        Self(time_ms.saturating_mul(1_000))
+    }
+}
+
 /// One conditional write of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteOp {
@@ -148,6 +160,27 @@ impl WriteOp {
     #[must_use]
     pub fn with_context(self, context: Bytes) -> Self {
         Self { context, ..self }
+    }
+
+    /// Returns the context for the writes of a restore, which need the right `admin`. An ordered group gives all later
+    /// entries versions above `floor`, even if the write's condition fails. In a `leaderless` group, a put replaces
+    /// nothing and may exceed the sibling limits, as the merge of a partition can.
+    #[must_use]
+    pub fn restore_context(floor: Version) -> Bytes {
+        [RESTORE_TAG, &floor.0.to_be_bytes()].concat().into()
+    }
+
+    /// Returns the floor of a [restore context](Self::restore_context). `None` for any other context.
+    #[must_use]
+    pub fn restore_floor(context: &[u8]) -> Option<Version> {
+        let floor = context.strip_prefix(RESTORE_TAG)?.try_into().ok()?;
+        Some(Version(u64::from_be_bytes(floor)))
+    }
+
+    /// Whether the write has a [restore context](Self::restore_context).
+    #[must_use]
+    pub fn is_restore(&self) -> bool {
+        Self::restore_floor(&self.context).is_some()
     }
 
     /// Whether the write adds to a counter.

@@ -40,6 +40,7 @@ fn limits(keyspace: &Keyspace) -> Limits {
         retention: keyspace.options.idempotency_retention,
         tombstones: keyspace.options.tombstone_retention,
         partitioning: keyspace.options.partitioning(),
+        version_base: keyspace.version_base,
         ..Limits::default()
     }
 }

@@ -174,9 +174,9 @@ impl KeyValueService {
             Ok(answer) => self.find_intents(node, &read, answer)?,
             Err(_) => FoundIntents::default(),
         };
+        let versions_are_indexes = !self.machine.has_moved() && self.machine.version_bases().are_zero();
         let index = match &answer {
-            // After a slot move, a version no longer reveals the index of its entry.
-            Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if !self.machine.has_moved() => index_of(outcomes),
+            Ok(Answer::Outcome(RecordedOutcome::Known(outcomes))) if versions_are_indexes => index_of(outcomes),
             _ => None,
         };
         let index = index.unwrap_or(self.applied().index);

@@ -339,6 +339,7 @@ fn entry(keyspace: &KeyspaceInfo, groups: Vec<GroupEntry>) -> KeyspaceEntry {
 struct GroupOutput {
     keys: u64,
     bytes: u64,
+    highest_version: u64,
     files: Vec<FileEntry>,
 }
 
@@ -401,7 +402,12 @@ impl CutCopier<'_> {
         read?;
         let what = format!("cannot write to {}", self.folder.display());
         let written = written.map_err(|error| CliError::file(&what, error))?;
-        let GroupOutput { keys, bytes, files } = written.map_err(|error| of_file(&what, &error))?;
+        let GroupOutput {
+            keys,
+            bytes,
+            highest_version,
+            files,
+        } = written.map_err(|error| of_file(&what, &error))?;
         self.done += 1;
         self.progress.read_so_far(self.done);
         Ok(GroupEntry {
@@ -411,6 +417,7 @@ impl CutCopier<'_> {
             time_ms: group.time_ms,
             keys,
             bytes,
+            highest_version,
             files,
         })
     }
@@ -440,12 +447,14 @@ impl CutCopier<'_> {
 }
 
 fn write(mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Result<GroupOutput> {
+    let mut highest_version = 0;
     loop {
         let Some(page) = pages.blocking_recv() else {
             return Err(io::Error::other("the group was not read completely"));
         };
         let Some(rows) = page else { break };
         for row in rows {
+            highest_version = row.value.version.0.max(highest_version);
             writer.add(&KeyValueRecord {
                 key: row.key,
                 value: row.value.value,
@@ -455,7 +464,12 @@ fn write(mut writer: GroupWriter, mut pages: mpsc::Receiver<NextPage>) -> io::Re
     }
     let (keys, bytes) = (writer.keys, writer.bytes);
     let files = writer.finish()?;
-    Ok(GroupOutput { keys, bytes, files })
+    Ok(GroupOutput {
+        keys,
+        bytes,
+        highest_version,
+        files,
+    })
 }
 
 /// Limits the read rate in bytes per second.

@@ -7,6 +7,7 @@ mod compare;
 mod create;
 mod restore;
 mod verify;
+mod versions;
 
 use crate::args::BackupCommand;
 use crate::backup::{Manifest, Problem};

@@ -2,10 +2,11 @@
 //!
 //! The command checks the whole backup before it writes anything. It writes keys unconditionally, so an interrupted
 //! restore can be repeated with `--over-existing`. The target can have a different number of shard groups, because each
-//! key is routed again.
+//! key is routed again. If one keyspace fails, the command still restores the others.
 
 use super::compare::{Differences, compare};
 use super::verify::whole;
+use super::versions;
 use crate::args::BackupRestoreArgs;
 use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
@@ -99,20 +100,44 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
     let mut targets = Vec::new();
     for (entry, name) in &chosen {
         let options = make_ready(&admin, args, entry, name).await?;
-        targets.push((entry, name, LoadedValues::of(&options)));
         if !args.over_existing {
             must_be_empty(&newest(client.keyspace(name.as_str()), options.mode), name).await?;
         }
+        targets.push((entry, name, options));
     }
-    let mut restored = Vec::new();
-    for (entry, name, values) in targets {
+    let (mut restored, mut failures) = (Vec::new(), Vec::<CliError>::new());
+    for (entry, name, options) in targets {
+        // Each further attempt would only wait for its deadline.
+        if failures.last().is_some_and(|last| last.exit == Exit::Unreachable) {
+            break;
+        }
         // Session consistency lets the comparison see all restored writes, regardless of the replica and of the
         // keyspace's default level.
         let session = Session::new();
         let keyspace = client.keyspace(name.as_str()).in_session(&session).at(Level::Session);
-        restored.push(restore(args, entry, name, &keyspace, values, stage).await?);
+        match restore(args, &manifest, entry, &keyspace, &options, stage).await {
+            Ok(result) => restored.push(result),
+            Err(failure) => failures.push(failure),
+        }
     }
-    print_result(context, args, &restored)
+    let mut failures = failures.into_iter();
+    let Some(mut first) = failures.next() else {
+        print_result(context, &restored)?;
+        return judge(args, &restored);
+    };
+    // With `-o json`, the output must be one document: the error.
+    if !context.json() {
+        in_words(&restored)?;
+    }
+    failures
+        .chain(judge(args, &restored).err())
+        .for_each(|failure| note(&failure.to_string()));
+    let names = chosen.iter().map(|(_, name)| name.as_str());
+    let left: Vec<&str> = names
+        .filter(|name| restored.iter().all(|one| one.name != *name))
+        .collect();
+    first.why = format!("{}; keyspaces that are not restored: {}", first.why, left.join(", "));
+    Err(first)
 }
 
 /// Selects the keyspaces to restore, with their new names.
@@ -241,15 +266,21 @@ async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> 
 
 async fn restore(
     args: &BackupRestoreArgs,
+    manifest: &Manifest,
     entry: &KeyspaceEntry,
-    name: &str,
     keyspace: &Keyspace,
-    values: LoadedValues,
+    options: &KeyspaceOptions,
     stage: &RefCell<RestoreStage>,
 ) -> Result<RestoreResult, CliError> {
-    let began = SystemClock.now();
+    let (name, began) = (keyspace.name(), SystemClock.now());
     stage.replace(RestoreStage::Writing(name.to_owned()));
-    let (loaded, over) = write(args, entry, name, keyspace, values).await?;
+    if options.mode.is_ordered() {
+        let floor = versions::floor(manifest, entry, began.wall_ms);
+        let raised = versions::raise(keyspace, options.partitioning(), floor).await;
+        let what = format!("keyspace '{name}' is not restored, because its versions could not be raised");
+        raised.map_err(|error| CliError::client(what, &error).remedy("repeat the command with --over-existing"))?;
+    }
+    let (loaded, over) = write(args, entry, name, keyspace, LoadedValues::of(options)).await?;
     if let Some(first) = loaded.refused.first() {
         let what = format!(
             "keyspace '{name}' is only partly restored: {} could not be written",
@@ -346,7 +377,7 @@ fn read(files: Vec<Vec<(PathBuf, u64, u32)>>, sender: &mpsc::Sender<NumberedReco
     Ok(over)
 }
 
-fn print_result(context: &Context, args: &BackupRestoreArgs, restored: &[RestoreResult]) -> CommandResult {
+fn print_result(context: &Context, restored: &[RestoreResult]) -> Result<(), CliError> {
     if context.json() {
         let one = |one: &RestoreResult| {
             json!({
@@ -355,10 +386,14 @@ fn print_result(context: &Context, args: &BackupRestoreArgs, restored: &[Restore
             })
         };
         let keyspaces: Vec<Value> = restored.iter().map(one).collect();
-        context.print_json(&json!({"keyspaces": keyspaces}))?;
+        context.print_json(&json!({"keyspaces": keyspaces}))
     } else {
-        in_words(restored)?;
+        in_words(restored)
     }
+}
+
+/// Fails if a restored keyspace differs from its backup.
+fn judge(args: &BackupRestoreArgs, restored: &[RestoreResult]) -> CommandResult {
     let wrong = |one: &&RestoreResult| {
         let differences = one.differences.as_ref();
         differences.is_some_and(|found| !found.agree(args.over_existing))

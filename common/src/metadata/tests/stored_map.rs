@@ -51,6 +51,7 @@ async fn fill(metadata: &EmbeddedMetadata, store: &ClusterStore, keyspaces: u64,
             dropping: false,
             alteration: Default::default(),
             scaling: Default::default(),
+            version_base: 0,
         };
         // Encode each keyspace from a temporary map that contains only this keyspace. This is faster, because encoding
         // scans all groups of the map.

@@ -18,6 +18,8 @@ use std::collections::BTreeMap;
 /// The siblings of a key may have this size after each replica has added concurrent ones. It keeps an object within one
 /// message.
 const MERGED_BYTES: usize = 12 * 1024 * 1024;
+/// Maximum number and size of the siblings that a restore writes. Every merged object that fits a message is smaller.
+const RESTORED_MAX: (usize, usize) = (64 * MAX_SIBLINGS, 15 * 1024 * 1024);
 /// A write is rejected if its context would leave the object with more actors or more unseen siblings than this. The
 /// limit keeps forged contexts from growing an object without end.
 const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
@@ -173,7 +175,7 @@ impl Core {
     }
 
     fn context_of(&self, op: &WriteOp) -> Result<Option<Context>, RequestError> {
-        if op.context.is_empty() {
+        if op.context.is_empty() || op.is_restore() {
             return Ok(None);
         }
         let mut context = Context::decode(&op.key, &op.context)
@@ -273,7 +275,11 @@ impl Core {
                 let new_bytes = object.value_bytes() + value.len();
                 let writers = 1 + self.others.len() + self.state.departed.len();
                 let max_bytes = MERGED_BYTES / writers.max(self.options.replication_factor).max(3);
-                if new_count > MAX_SIBLINGS.max(count) || (new_count > 1 && new_bytes > max_bytes) {
+                let (max_count, max_bytes) = match change.op.is_restore() {
+                    true => RESTORED_MAX,
+                    false => (MAX_SIBLINGS, max_bytes),
+                };
+                if new_count > max_count.max(count) || (new_count > 1 && new_bytes > max_bytes) {
                     return Err(WriteOutcome::TooManySiblings);
                 }
                 Content::Value(Value {

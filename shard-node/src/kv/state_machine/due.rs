@@ -142,11 +142,7 @@ pub(super) fn due(
             due.next_ms = at_ms;
             break;
         }
-        due.entries.push(DueEntry {
-            at_ms,
-            index_key,
-            own,
-        });
+        due.entries.push(DueEntry { at_ms, index_key, own });
     }
     Ok(due)
 }

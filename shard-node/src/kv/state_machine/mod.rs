@@ -99,6 +99,8 @@ pub struct Limits {
     pub decided: usize,
     /// Determines the slot of a key.
     pub partitioning: Partitioning,
+    /// The version base of the first entry.
+    pub version_base: u64,
 }
 
 impl Default for Limits {
@@ -114,6 +116,7 @@ impl Default for Limits {
             prepared: 10_000,
             decided: 200_000,
             partitioning: Partitioning::default(),
+            version_base: 0,
         }
     }
 }
@@ -319,6 +322,7 @@ impl StateMachine {
             ownership: Ownership::load(store, place)?,
             bugs: Bugs::default(),
         };
+        machine.ownership.bases.start_at(machine.limits.version_base);
         machine.log_markers(machine.ownership.is_source(), applied.position.index);
         Ok(machine)
     }

@@ -1,15 +1,19 @@
 //! Version bases. The version of a write is the index of its entry plus the base that applies at that index.
 //!
 //! Keys that arrive from another group can have versions above this group's indexes. A slot move therefore raises the
-//! base, so that the versions of a key never go back.
+//! base, so that the versions of a key never go back. A restore raises it too.
+//!
+//! Versions must stay below [`Version::bound_at`] of the current time, because a restore starts there.
 
 use bytes::BytesMut;
 use fulcrum_common::record::{Decoder, Malformed, get_list, put_list, put_varint};
-use fulcrum_types::{Index, Version};
+use fulcrum_types::{Index, ReplicatedTime, Version};
 
-/// A move raises the base by this much more than it must. The later batches of the same move then rarely need
-/// another row.
-const MARGIN: u64 = 1_000_000;
+/// Least and most by which the base rises more than it must. The later batches of the same move then rarely need
+/// another row. Within this range, the margin ends at the bound of the current time.
+const MARGIN: (u64, u64) = (1_000, 1_000_000);
+/// No request raises the base above this value, so that versions never overflow.
+const HIGHEST_FLOOR: Version = Version(1 << 62);
 
 /// The version bases of a group, each with the first index at which it applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,11 +27,33 @@ impl VersionBases {
         Version(index.0.saturating_add(row.map_or(0, |(_, base)| *base)))
     }
 
-    /// Makes the versions at `index` and later higher than `floor`.
-    pub(super) fn raise_above(&mut self, index: Index, floor: Version) {
-        if self.version_at(index) <= floor {
-            self.0.push((index, (floor.0 - index.0).saturating_add(MARGIN)));
+    /// Whether every version equals the index of its entry.
+    #[must_use]
+    pub fn are_zero(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Sets the base of the first entry, unless the group has stored its bases.
+    pub(super) fn start_at(&mut self, base: u64) {
+        if self.0.is_empty() && base > 0 {
+            self.0.push((Index::ZERO, base));
         }
+    }
+
+    /// Makes the versions at `index` and later higher than `floor`. Returns whether a base was added.
+    pub(super) fn raise_above(&mut self, index: Index, floor: Version, now: ReplicatedTime) -> bool {
+        let is_too_low = self.version_at(index) <= floor;
+        if is_too_low {
+            let room = Version::bound_at(now.0).0.saturating_sub(floor.0);
+            let margin = room.clamp(MARGIN.0, MARGIN.1);
+            self.0.push((index, (floor.0 - index.0).saturating_add(margin)));
+        }
+        is_too_low
+    }
+
+    /// Like [`Self::raise_above`], for a floor that a client has chosen.
+    pub(super) fn raise_for_restore(&mut self, index: Index, floor: Version, now: ReplicatedTime) -> bool {
+        self.raise_above(index, floor.min(HIGHEST_FLOOR), now)
     }
 
     pub(super) fn put(&self, buffer: &mut BytesMut) {

@@ -112,6 +112,11 @@ impl StateMachine {
         op: &WriteOp,
     ) -> Result<WriteOutcome, StorageError> {
         let Moment { version, time: now, .. } = moment;
+        if let Some(floor) = WriteOp::restore_floor(&op.context)
+            && self.ownership.bases.raise_for_restore(moment.index.next(), floor, now)
+        {
+            self.ownership.stage(store, self.place());
+        }
         let found = self.read_record(store, &op.key)?;
         let replaced = size_of(&op.key, found.as_ref());
         let expired = found.as_ref().and_then(|record| record.expired(now));

@@ -94,7 +94,9 @@ impl StateMachine {
         let (moving, place) = (incoming.moving, self.place());
         // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
         if !self.bugs.has(Bug::VersionsStartAgain) {
-            self.ownership.bases.raise_above(moment.index, page.settled);
+            self.ownership
+                .bases
+                .raise_above(moment.index, page.settled, moment.time);
         }
         let mut decoder = Decoder::new(page.records.clone());
         while !decoder.is_empty() {

@@ -22,7 +22,7 @@ pub(in crate::kv::state_machine) struct Ownership {
     pub(super) task: Task,
     /// Position of the group's first adoption.
     pub(super) first_adoption: Option<LogPosition>,
-    pub(super) bases: VersionBases,
+    pub(in crate::kv::state_machine) bases: VersionBases,
 }
 
 /// The group's part in the move `Ownership::latest`.
@@ -91,7 +91,7 @@ impl Ownership {
         decode_with(record, Self::get).map_err(|e| damaged("slots", e))
     }
 
-    pub(super) fn stage(&self, store: &mut Store, place: Place) {
+    pub(in crate::kv::state_machine) fn stage(&self, store: &mut Store, place: Place) {
         store.put(Space::State, key(place), encode_with(|buffer| self.put(buffer)));
     }
 

@@ -180,7 +180,7 @@ impl StateMachine {
         incoming.moving = incoming.moving - slots;
         ownership.owned = ownership.owned.map(|owned| owned | slots);
         if !self.bugs.has(Bug::VersionsStartAgain) {
-            ownership.bases.raise_above(moment.index, seal.version);
+            ownership.bases.raise_above(moment.index, seal.version, moment.time);
         }
         let sealed_at = seal.position;
         self.annotation.ownership = Some(Box::new(OwnershipChange::Adopted { slots, from, sealed_at }));

@@ -280,6 +280,25 @@ fn a_retried_batch_is_judged_slot_by_slot() {
 }
 
 #[test]
+fn restored_versions_survive_restarts_and_moves_and_stay_near_the_time() {
+    let floor = Version::bound_at(NOW);
+    let mut source = Bench::new(Limits::default());
+    let raise = put_if("a", "", Condition::VersionIs(Version(0))).with_context(WriteOp::restore_context(floor));
+    source.write(NOW, None, raise);
+    source.restart();
+    assert_eq!(source.get("a"), None);
+    source.write(NOW, None, put("a", "1"));
+    let restored = source.get("a").unwrap().1;
+    let mut run = Move::begin(source);
+    run.switch();
+    run.destination.write(NOW, None, put("a", "2"));
+    let moved = run.destination.get("a").unwrap().1;
+    // A second restore, 10 ms later, must start above both.
+    let versions = [floor.0, restored, moved, Version::bound_at(NOW + 10).0];
+    assert!(versions.is_sorted_by(|lower, higher| lower < higher), "{versions:?}");
+}
+
+#[test]
 fn an_increment_counts_once_if_its_retry_follows_the_slot() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.write(NOW, None, put("b", "text"));

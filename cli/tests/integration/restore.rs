@@ -1,0 +1,92 @@
+//! Restores unusual states with the real binary, and checks that versions never go back.
+
+use crate::support::{DevProcess, fulcrum, text};
+use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn import(dev: &DevProcess, line: &str, records: &str) {
+    let imported = fulcrum(&dev.router, &words(line), records.as_bytes());
+    assert!(imported.status.success(), "{line}: {}", text(&imported.stderr));
+}
+
+#[test]
+fn siblings_beyond_the_limits_are_restored_and_a_failed_keyspace_does_not_stop_the_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    let run = |line: &str| dev.ok(&words(line));
+    run("keyspace create a --groups 1 --mode leaderless --conflicts counter");
+    run("keyspace create b --groups 1 --mode leaderless --replication-factor 1");
+    run("keyspace create c --groups 1 --mode leaderless --conflicts last_writer_wins");
+    import(&dev, "import a -", &format!("least\t{}\nzero\t0\n", i64::MIN));
+    let many: String = (0..75).map(|number| format!("many\t{number}\n")).collect();
+    let large = format!("{}\t{}\n", "k".repeat(MAX_KEY_BYTES), "v".repeat(MAX_VALUE_BYTES));
+    import(&dev, "import b - --siblings --batch 1", &(many + &large.repeat(5)));
+    assert_eq!(dev.exit(&words("put b many more --blind")), Some(1));
+    run("put c k v --ttl 1h");
+    let backup = folder.path().join("backup").display().to_string();
+    assert_eq!(dev.json(&["backup", "create", &backup])["keys"], 83);
+
+    let restore = format!("backup restore {backup} --as a=a2 --as b=b2 --as c=c2");
+    assert_eq!(run(&restore).matches("no differences").count(), 3);
+
+    // No single increment leads from this counter to the saved one.
+    run("delete a2 least");
+    run("increment a2 least 1");
+    run("delete c2 k");
+    let failed = dev.run(&words(&format!("{restore} --over-existing")));
+    assert!(text(&failed.stderr).contains("not restored: a2\n"), "{failed:?}");
+    assert_eq!(text(&failed.stdout).matches("no differences").count(), 2);
+    assert_eq!((failed.status.code(), run("get c2 k")), (Some(1), "v\n".into()));
+}
+
+#[test]
+fn versions_rise_across_restores_and_drops() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    let run = |line: &str| dev.ok(&words(line));
+    run("keyspace create standby --groups 2");
+    run("keyspace create locks --groups 2");
+    run("put locks saved 1");
+    let backup = folder.path().join("backup").display().to_string();
+    run(&format!("backup create {backup} --keyspace locks"));
+    // The other keys are written only after the backup. Some belong to a group without a saved key.
+    let mut highest = 0;
+    let mut check = |keyspace: &str| {
+        let put = |key| dev.json(&["put", keyspace, key, "2"])["version"].as_u64().unwrap();
+        let versions = ["saved", "a", "b", "c", "d", "e"].map(put);
+        let is_right = |version: &u64| (highest + 1..1 << 53).contains(version);
+        assert!(versions.iter().all(is_right), "{versions:?} after {highest}");
+        highest = versions.into_iter().max().unwrap();
+    };
+    check("locks");
+    run("keyspace drop locks --yes");
+    run("keyspace create locks --groups 2");
+    check("locks");
+    for target in ["new", "standby"] {
+        run(&format!("backup restore {backup} --as locks={target}"));
+        check(target);
+    }
+}
+
+#[test]
+fn export_and_import_lead_to_and_from_leaderless() {
+    let folder = tempfile::tempdir().unwrap();
+    let dev = DevProcess::start(&folder.path().join("data"));
+    let run = |line: &str| dev.ok(&words(line));
+    run("keyspace create first --groups 1 --mode raft");
+    run("put first a 1 --ttl 1h");
+    run("put first b 2");
+    let exported = run("export first");
+    run("keyspace create second --groups 1 --mode leaderless");
+    import(&dev, "import second -", &exported);
+    assert_eq!(run("export second"), exported);
+    run("put second b newer --blind");
+    run("keyspace create third --groups 1");
+    import(&dev, "import third -", &run("export second"));
+    assert_eq!(run("export third"), exported.replace("b\t2", "b\tnewer"));
+    let expiry = |keyspace| dev.json(&["get", keyspace, "a"])["expires_at_ms"].as_u64().unwrap();
+    assert_eq!(expiry("third"), expiry("first"));
+}
