@@ -235,6 +235,12 @@ impl KeyspaceOptions {
                 "set default_level to bounded, session or eventual; or set mode to sync, raft or paxos",
             ));
         }
+        if matches!(self.default_level, Level::Bounded(bound) if bound > LONGEST_RETENTION) {
+            return Err(value(
+                "default_level",
+                "use a bound of at most 30 days, or use eventual",
+            ));
+        }
         if self.mode.is_voting() {
             self.validate_voting()?;
         }
@@ -544,6 +550,8 @@ mod tests {
             |s| s.default_level = Some("strong".into()),
             &["default_level", "'strong'"],
         );
+        let endless = format!("bounded:{}s", u64::MAX);
+        refused(|s| s.default_level = Some(endless), &["default_level", "30 days"]);
         refused(|s| s.delimiter = Some("::".into()), &["delimiter"]);
         refused(|s| s.delimiter = Some("\u{e9}".into()), &["delimiter"]);
         refused(

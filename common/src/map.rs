@@ -8,10 +8,11 @@ mod plan;
 mod removed;
 mod scaling;
 
+pub use removed::UnreadableKeyspace;
 pub use scaling::ScaleRequest;
 
 use crate::keyspace::{Keyspace, KeyspaceOptions, OptionsError, validate_name};
-use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_NODES};
+use crate::limits::{MAX_CLUSTER_GROUPS, MAX_KEYSPACES, MAX_LOCATION_BYTES, MAX_NODES};
 use crate::ring::propose_slots;
 use fulcrum_placement::{Load, place};
 use fulcrum_types::{GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId, Participant, SLOTS, Slot, SlotSet};
@@ -194,6 +195,12 @@ pub enum MapError {
     /// The placement settings are invalid.
     #[error("{0}")]
     Placement(String),
+    /// A value is too large for the metadata store, or could not be read back.
+    #[error("{0}; nothing was changed")]
+    Unstorable(String),
+    /// The request concerns a keyspace that this process cannot decode.
+    #[error(transparent)]
+    Unreadable(Box<UnreadableKeyspace>),
     /// The cluster map is full.
     #[error("too many {what}: the cluster has {present} and the limit is {limit}; nothing was created; {advice}")]
     Full {
@@ -276,6 +283,8 @@ pub struct ClusterMap {
     /// transaction that the group committed. Each map entry is a range of consecutive group ids: the first id and the
     /// number of ids.
     pub(crate) drained: BTreeMap<GroupId, u64>,
+    /// The keyspaces that are missing from `keyspaces` because they cannot be decoded.
+    pub(crate) unreadable: BTreeMap<KeyspaceId, UnreadableKeyspace>,
     /// The names of dropped keyspaces.
     pub(crate) dropped_names: BTreeSet<String>,
     by_name: BTreeMap<String, KeyspaceId>,
@@ -294,6 +303,7 @@ impl ClusterMap {
             next_keyspace: KeyspaceId(1),
             next_group: GroupId(1),
             drained: BTreeMap::new(),
+            unreadable: BTreeMap::new(),
             dropped_names: BTreeSet::new(),
             by_name: BTreeMap::new(),
         }
@@ -410,8 +420,12 @@ impl ClusterMap {
         self.nodes.insert(id, info.clone()) != Some(info)
     }
 
-    /// Returns an error if the node is new and the map is full.
-    pub fn check_node(&self, id: NodeId) -> Result<(), MapError> {
+    /// Returns an error if the node's address or zone is too long, or if the node is new and the map is full.
+    pub fn check_node(&self, id: NodeId, info: &NodeInfo) -> Result<(), MapError> {
+        if info.address.len().max(info.zone.as_ref().map_or(0, String::len)) > MAX_LOCATION_BYTES {
+            let reason = format!("the address and the zone of a node can have at most {MAX_LOCATION_BYTES} bytes each");
+            return Err(MapError::Unstorable(reason));
+        }
         if self.nodes.len() < MAX_NODES || self.nodes.contains_key(&id) {
             return Ok(());
         }
@@ -464,6 +478,7 @@ impl ClusterMap {
         if self.by_name.contains_key(name) {
             return Err(MapError::Exists(name.to_owned()));
         }
+        self.check_readable(Some(name))?;
         if self.dropping_named(name).is_some() {
             return Err(MapError::Dropping(name.to_owned()));
         }
@@ -595,6 +610,7 @@ impl ClusterMap {
 
     /// Removes a keyspace and its groups, if it exists.
     pub(crate) fn remove_by_id(&mut self, id: KeyspaceId) {
+        self.unreadable.remove(&id);
         if self.keyspaces.remove(&id).is_none() {
             return;
         }

@@ -17,9 +17,7 @@ use std::collections::BTreeMap;
 /// The keyspace is unknown or has always been `async`, or the key exceeds a limit.
 pub(crate) fn place(map: &ClusterMap, key: &NamedKey) -> Result<(Participant, Slot), RequestError> {
     let Some(keyspace) = map.keyspace_by_name(&key.keyspace) else {
-        return Err(RequestError::UnknownKeyspace {
-            keyspace: key.keyspace.clone(),
-        });
+        return Err(map.missing_keyspace(&key.keyspace));
     };
     if !keyspace.may_hold_transactions() {
         return Err(RequestError::NoTransactions {

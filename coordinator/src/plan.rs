@@ -160,9 +160,7 @@ impl<'a> Split<'a> {
     /// Finds the group of a key. Adds the key to the fingerprint and to the totals that the limits apply to.
     fn place(&mut self, keyspace: &str, key: &Bytes, tag: u8) -> Result<(&'a Keyspace, Participant), RequestError> {
         let Some(keyspace) = self.map.keyspace_by_name(keyspace) else {
-            return Err(RequestError::UnknownKeyspace {
-                keyspace: keyspace.to_owned(),
-            });
+            return Err(self.map.missing_keyspace(keyspace));
         };
         if !keyspace.options.mode.is_strict() {
             return Err(RequestError::NoTransactions {

@@ -96,7 +96,7 @@ impl AdminService {
     fn keyspace(&self, name: &str) -> Result<(Arc<RoutingView>, Arc<Keyspace>), Status> {
         let view = self.dispatch.table.view();
         let found = view.map.keyspace_by_name(name).cloned();
-        let keyspace = found.ok_or_else(|| status::error_to_status(&crate::requests::unknown_keyspace(name)))?;
+        let keyspace = found.ok_or_else(|| status::error_to_status(&view.map.missing_keyspace(name)))?;
         Ok((view, keyspace))
     }
 

@@ -15,7 +15,6 @@
 mod reader;
 
 use crate::admin::{invalid, store_error};
-use crate::requests::unknown_keyspace;
 use crate::service::unexpected;
 use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::Verb;
@@ -175,7 +174,13 @@ fn name_of(map: &ClusterMap, at: Participant) -> String {
 /// Returns the requested keyspaces: those in `named`, or all if it is empty.
 fn wanted(map: &ClusterMap, named: &[String]) -> Result<BTreeSet<String>, Status> {
     if let Some(name) = named.iter().find(|name| map.keyspace_by_name(name).is_none()) {
-        return Err(to_status(unknown_keyspace(name)));
+        return Err(to_status(map.missing_keyspace(name)));
+    }
+    // A backup of all keyspaces must not omit one.
+    if let (true, Err(error)) = (named.is_empty(), map.check_readable(None)) {
+        return Err(invalid(format!(
+            "{error}; until then, name the other keyspaces with --keyspace"
+        )));
     }
     let all = map.keyspaces().values().filter(|keyspace| !keyspace.dropping);
     let all = all.map(|keyspace| &keyspace.name);

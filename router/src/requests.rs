@@ -11,7 +11,9 @@ use tokio::time::Instant;
 
 /// Returns the keyspace with this name.
 pub(crate) fn keyspace<'a>(view: &'a RoutingView, name: &str) -> Result<&'a Arc<Keyspace>, RequestError> {
-    view.map.keyspace_by_name(name).ok_or_else(|| unknown_keyspace(name))
+    view.map
+        .keyspace_by_name(name)
+        .ok_or_else(|| view.map.missing_keyspace(name))
 }
 
 pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -> Result<RoutedRequest, RequestError> {
@@ -90,16 +92,5 @@ pub(crate) fn write(keyspace: Arc<Keyspace>, group: GroupId, operation: Operatio
         passthrough: false,
         in_doubt: false,
         session: None,
-    }
-}
-
-pub(crate) fn unknown_keyspace(name: &str) -> RequestError {
-    if name.is_empty() {
-        return RequestError::Invalid {
-            reason: "keyspace is missing; see `fulcrum keyspace list`".into(),
-        };
-    }
-    RequestError::UnknownKeyspace {
-        keyspace: name.to_owned(),
     }
 }

@@ -9,7 +9,6 @@
 //! exactly one group. If a slot moves meanwhile, the router reads the page again.
 
 use crate::dispatch::RoutedRequest;
-use crate::requests;
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
 use fulcrum_common::Keyspace;
@@ -157,7 +156,7 @@ impl Scan {
         loop {
             let map = table.view().map.clone();
             let keyspace = map.keyspace(self.keyspace.id);
-            let keyspace = keyspace.ok_or_else(|| requests::unknown_keyspace(&self.keyspace.name))?;
+            let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
             let mut parts = Vec::new();
             for group in map.groups_of(keyspace.id) {
                 let slots = keyspace.slots.set_of(group);

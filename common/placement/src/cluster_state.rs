@@ -120,6 +120,19 @@ impl PlacementTimeouts {
         if self.rebuilds == 0 {
             return Err("rebuilds: with 0, lost replicas are never replaced; use 1 or more".into());
         }
+        if self.rebuilds > 10_000 {
+            return Err("rebuilds: use at most 10000".into());
+        }
+        for (setting, time) in [
+            ("rebuild_after", self.rebuild_after),
+            ("rebalance_interval", self.rebalance_interval),
+            ("failover_cooldown", self.failover_cooldown),
+            ("rebalance_after", self.rebalance_after),
+        ] {
+            if time > Duration::from_secs(3650 * 24 * 3600) {
+                return Err(format!("{setting}: use at most 3650 days"));
+            }
+        }
         Ok(())
     }
 }

@@ -336,9 +336,16 @@ impl ClusterStore {
     }
 
     /// Hides a keyspace from clients. Returns its id and the new map. Its groups continue to exist until
-    /// [`Self::finish_drop`].
+    /// [`Self::finish_drop`]. An unreadable keyspace is removed at once.
     pub async fn begin_drop(&self, name: &str) -> Result<(KeyspaceId, Arc<ClusterMap>), StoreError> {
-        let change = |map: &mut ClusterMap, _: &mut Vec<Op>| Ok(Some(map.begin_drop(name)?));
+        let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
+            let Some((id, groups)) = map.drop_unreadable(name) else {
+                return Ok(Some(map.begin_drop(name)?));
+            };
+            let keys = groups.into_iter().map(|group| self.configuration_key(group));
+            ops.extend(keys.take(super::MAX_TXN_OPS - 2).map(|key| Op::Delete { key }));
+            Ok(Some(id))
+        };
         let (id, map) = self.change_map(change).await?;
         id.map(|id| (id, map))
             .ok_or_else(|| MapError::NoSuchKeyspace(name.to_owned()).into())
@@ -380,7 +387,7 @@ impl ClusterStore {
                 // One transaction adds both the node and its lease key. Otherwise, a keyspace created between the two
                 // writes would treat the node as dead and avoid it.
                 let change = |map: &mut ClusterMap, ops: &mut Vec<Op>| {
-                    map.check_node(node)?;
+                    map.check_node(node, &info)?;
                     map.set_node(node, info.clone());
                     ops.push(alive.clone());
                     Ok(Some(()))

@@ -7,6 +7,7 @@ use super::Revision;
 use super::cluster_store::StoreError;
 use crate::auth::text::SecretHash;
 use crate::auth::{Grant, TokenId, TokenRecord, TokenTable};
+use crate::map::MapError;
 use bytes::Bytes;
 use fulcrum_placement::PlacementTimeouts;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, Member, ModeChange, NodeId};
@@ -100,10 +101,27 @@ struct TokenV1 {
     expires_ms: Option<u64>,
 }
 
-pub(super) fn encode<T: Serialize>(key: &str, value: &T) -> Result<Bytes, StoreError> {
-    serde_json::to_vec(value)
-        .map(Bytes::from)
-        .map_err(|error| corrupt(key, error))
+/// Encodes a value, and checks that `read` accepts the result. No process could read or change a stored value that it
+/// rejects.
+pub(super) fn encode<T: Serialize, R>(
+    key: &str,
+    value: &T,
+    read: impl FnOnce(&[u8]) -> Result<R, StoreError>,
+) -> Result<Bytes, StoreError> {
+    let unstorable = |why: String| MapError::Unstorable(format!("cannot store metadata key {key}: {why}"));
+    let bytes = serde_json::to_vec(value).map_err(|error| unstorable(error.to_string()))?;
+    match read(&bytes) {
+        Ok(_) => Ok(bytes.into()),
+        Err(error) => Err(unstorable(reason_of(error)).into()),
+    }
+}
+
+/// Returns why a value is unreadable, without the advice to restore the store.
+pub(super) fn reason_of(error: StoreError) -> String {
+    match error {
+        StoreError::Corrupt { detail, .. } => detail,
+        other => other.to_string(),
+    }
 }
 
 fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T, StoreError> {
@@ -150,7 +168,7 @@ pub(super) fn encode_settings(key: &str, settings: &PlacementTimeouts) -> Result
             .filter(|after| *after != PlacementTimeouts::default().rebalance_after)
             .map(millis),
     };
-    encode(key, &stored)
+    encode(key, &stored, |bytes| decode_settings(key, bytes))
 }
 
 pub(super) fn decode_settings(key: &str, bytes: &[u8]) -> Result<PlacementTimeouts, StoreError> {
@@ -179,7 +197,7 @@ pub(super) fn encode_configuration(key: &str, config: &GroupConfiguration) -> Re
         leaving_votes: config.leaving_votes,
         version_offset: config.has_left_votes().then(|| config.version_offset()),
     };
-    encode(key, &stored)
+    encode(key, &stored, |bytes| decode_configuration(key, bytes, ConfigVersion(1)))
 }
 
 /// Decodes a stored configuration. `revision` is the revision of its key.
@@ -221,7 +239,7 @@ pub(super) fn encode_tokens(key: &str, table: &TokenTable) -> Result<Bytes, Stor
         format: FORMAT,
         tokens: tokens.collect(),
     };
-    encode(key, &stored)
+    encode(key, &stored, |bytes| decode_tokens(key, bytes, Revision(1)))
 }
 
 pub(super) fn decode_tokens(key: &str, bytes: &[u8], revision: Revision) -> Result<TokenTable, StoreError> {

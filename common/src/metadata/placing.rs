@@ -85,7 +85,8 @@ impl ClusterStore {
             } else if kv.key == leader_key {
                 view.leader = leader(kv);
             } else if let Some(group) = self.group_of_key(&kv.key) {
-                configurations.insert(group, configuration_from(kv)?);
+                // Placement leaves a group with an unreadable configuration alone. The watcher logs the error.
+                configurations.extend(configuration_from(kv).map(|found| (group, found)));
             } else if let Some(node) = numbered(kv, &nodes_prefix) {
                 alive.insert(node);
             } else if let Some(node) = numbered(kv, &drained_prefix) {
@@ -191,7 +192,10 @@ impl ClusterStore {
             .groups
             .values()
             .filter(|group| group.involves(node))
-            .count();
+            .count()
+            .max(map.groups_on(node).count());
+        // The node may hold replicas of an unreadable keyspace.
+        map.check_readable(None)?;
         if groups > 0 {
             return Err(MapError::NodeInUse { node, groups }.into());
         }

@@ -10,11 +10,11 @@
 //! before the first change. Parts are valid only with a head of format 2, so an interrupted split has no effect.
 
 use super::cluster_store::StoreError;
-use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe};
+use super::format::{ModeChangeV1, corrupt, encode, millis, parse, probe, reason_of};
 use super::stored_scaling::ScalingV1;
 use super::{KeyValue, Op};
-use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Scaling, Timing};
-use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable};
+use crate::keyspace::{Alteration, Keyspace, KeyspaceOptions, Scaling, Timing, validate_name};
+use crate::map::{ClusterId, ClusterMap, NodeInfo, ShardGroup, SlotTable, UnreadableKeyspace};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, KeyspaceId, MapVersion, NodeId, SLOTS, Slot};
 use serde::{Deserialize, Serialize};
@@ -171,9 +171,6 @@ pub(super) struct MapReader {
     /// parts.
     map: ClusterMap,
     head: Head,
-    /// The errors of the parts that cannot be read. While there are any, [`Self::map`] returns an error, because an
-    /// incomplete map would make nodes delete the data of the missing keyspaces.
-    unreadable: BTreeMap<KeyspaceId, StoreError>,
 }
 
 #[derive(Debug)]
@@ -192,7 +189,6 @@ impl MapReader {
             parts: BTreeMap::new(),
             map: ClusterMap::new(cluster),
             head: Head::Missing,
-            unreadable: BTreeMap::new(),
         }
     }
 
@@ -219,10 +215,17 @@ impl MapReader {
         }
         self.remove(id);
         self.parts.insert(id, found.value.clone());
-        match part_from(found, id) {
+        match part_from(&found.key, &found.value, id) {
             Ok((keyspace, groups)) => self.map.insert_with_groups(keyspace, groups),
             Err(error) => {
-                self.unreadable.insert(id, error);
+                let keyspace = salvage(found, id, error);
+                let (name, reason) = (&keyspace.name, &keyspace.reason);
+                tracing::error!(
+                    keyspace = name,
+                    reason,
+                    "a keyspace is unreadable; repair its key, or drop it"
+                );
+                self.map.insert_unreadable(id, keyspace);
             }
         }
     }
@@ -238,7 +241,6 @@ impl MapReader {
 
     fn remove(&mut self, id: KeyspaceId) {
         self.parts.remove(&id);
-        self.unreadable.remove(&id);
         self.map.remove_by_id(id);
     }
 
@@ -276,10 +278,7 @@ impl MapReader {
             Head::Missing => Err(corrupt(&self.keys.head, "the cluster map is missing")),
             Head::Unreadable(error) => Err(error.clone()),
             Head::Whole(map) => Ok(ClusterMap::clone(map)),
-            Head::Split => match self.unreadable.values().next() {
-                Some(error) => Err(error.clone()),
-                None => Ok(self.map.clone()),
-            },
+            Head::Split => Ok(self.map.clone()),
         }
     }
 }
@@ -298,7 +297,8 @@ pub(super) fn changes(keys: &MapKeys, before: &ClusterMap, after: &ClusterMap) -
 }
 
 fn changed_keyspaces(before: &ClusterMap, after: &ClusterMap) -> BTreeSet<KeyspaceId> {
-    let mut changed = BTreeSet::new();
+    let dropped = before.unreadable.keys().filter(|id| !after.unreadable.contains_key(id));
+    let mut changed: BTreeSet<KeyspaceId> = dropped.copied().collect();
     for (one, other) in [(before, after), (after, before)] {
         let keyspaces = one.keyspaces.iter();
         changed.extend(
@@ -333,7 +333,8 @@ pub(super) fn put_head(keys: &MapKeys, map: &ClusterMap) -> Result<Op, StoreErro
         drained: map.drained.iter().map(|(first, length)| (first.0, *length)).collect(),
         dropped_names: map.dropped_names.clone(),
     };
-    Ok(Op::put(keys.head.clone(), encode(&keys.head, &head)?))
+    let value = encode(&keys.head, &head, |bytes| parse::<HeadV2>(&keys.head, bytes))?;
+    Ok(Op::put(keys.head.clone(), value))
 }
 
 pub(super) fn put_part(keys: &MapKeys, map: &ClusterMap, keyspace: &Keyspace) -> Result<Op, StoreError> {
@@ -374,13 +375,24 @@ fn encode_part(key: &str, map: &ClusterMap, keyspace: &Keyspace) -> Result<Bytes
         scaling: was_scaled.then(|| ScalingV1::of(&keyspace.scaling)),
         version_base: Some(keyspace.version_base).filter(|base| *base > 0),
     };
-    encode(key, &part)
+    encode(key, &part, |bytes| part_from(key, bytes, keyspace.id))
 }
 
-fn part_from(found: &KeyValue, id: KeyspaceId) -> Result<(Keyspace, BTreeMap<GroupId, ShardGroup>), StoreError> {
-    let key = &found.key;
-    probe(key, &found.value, PART_FORMAT)?;
-    let stored: PartV1 = parse(key, &found.value)?;
+/// Reads what an unreadable part still reveals.
+fn salvage(found: &KeyValue, id: KeyspaceId, error: StoreError) -> UnreadableKeyspace {
+    let part: serde_json::Value = serde_json::from_slice(&found.value).unwrap_or_default();
+    let name = part["name"].as_str().filter(|name| validate_name(name).is_ok());
+    let groups = part["groups"].as_object().into_iter().flat_map(|groups| groups.keys());
+    UnreadableKeyspace {
+        name: name.map_or_else(|| format!("unreadable-{}", id.0), str::to_owned),
+        reason: format!("cannot decode metadata key {} ({})", found.key, reason_of(error)),
+        groups: groups.filter_map(|group| group.parse().ok().map(GroupId)).collect(),
+    }
+}
+
+fn part_from(key: &str, value: &[u8], id: KeyspaceId) -> Result<(Keyspace, BTreeMap<GroupId, ShardGroup>), StoreError> {
+    probe(key, value, PART_FORMAT)?;
+    let stored: PartV1 = parse(key, value)?;
     let ids: Vec<GroupId> = stored.groups.keys().copied().map(GroupId).collect();
     let slots: Option<Vec<GroupId>> = stored
         .slots

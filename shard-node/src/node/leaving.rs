@@ -19,7 +19,8 @@
 //! - In `leaderless`, a removed replica can have the only copy of a write. It stays until the remaining replicas have
 //!   all its writes (`leaderless/membership.rs`).
 //!
-//! Loss certificates stay on disk until the group itself is dropped.
+//! Loss certificates stay on disk until the group itself is dropped. A map that lacks a group only because its keyspace
+//! is unreadable deletes nothing.
 
 use super::Node;
 use crate::event::Observation;
@@ -44,7 +45,7 @@ pub(super) enum Belonging {
 impl Node {
     /// Decides where a group's replica belongs, based on `map` and the replica's hard state.
     pub(super) fn belonging(&mut self, map: &ClusterMap, group: GroupId) -> Belonging {
-        if self.is_placed(map, group) {
+        if self.is_placed(map, group) || map.may_be_unreadable(group) {
             return Belonging::Here;
         }
         let Some(known) = self.known_state(group) else {
@@ -137,7 +138,8 @@ impl Node {
         // Group ids are assigned in order and never reused. If the map contains a higher id but not this group, the
         // group was dropped.
         let newest = map.groups().keys().next_back().copied().unwrap_or_default();
-        let dropped = |group: &&GroupId| **group < newest && !map.groups().contains_key(group);
+        let dropped =
+            |group: &&GroupId| **group < newest && !map.groups().contains_key(group) && !map.may_be_unreadable(**group);
         let dropped: Vec<GroupId> = self.certified.iter().filter(dropped).copied().collect();
         for group in dropped {
             if !self.found.contains(&group) {
@@ -166,7 +168,7 @@ impl Node {
             .context
             .map
             .as_ref()
-            .is_some_and(|map| map.groups().contains_key(&group));
+            .is_some_and(|map| map.groups().contains_key(&group) || map.may_be_unreadable(group));
         let kept = if goes_on { Kept::Certificates } else { Kept::Nothing };
         let most = self.context.settings.sweep_records;
         match GroupStore::remove(&mut self.context.io.store, group, most, kept) {

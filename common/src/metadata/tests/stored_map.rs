@@ -197,34 +197,53 @@ async fn parts_of_an_interrupted_split_have_no_effect() {
 }
 
 #[tokio::test]
-async fn a_map_with_an_unreadable_part_is_rejected() {
-    let (metadata, _) = memory();
-    let store = cluster(metadata.clone(), 3).await;
-    store.create_keyspace("a", small()).await.unwrap();
-    store.create_keyspace("b", small()).await.unwrap();
-    let good = metadata.get(&part(1)).await.unwrap().unwrap().value;
-    let mut events = store.watch();
-    assert!(matches!(next(&mut events).await, ClusterEvent::Map(_)));
-    for _ in 0..4 {
-        assert!(matches!(next(&mut events).await, ClusterEvent::Configuration(..)));
+async fn an_unreadable_keyspace_does_not_affect_the_others_and_can_be_dropped() {
+    for (from, to, name) in [
+        ("linearizable", "bounded:1e99ms", "a"),
+        (r#""format":1"#, r#""format":9"#, "a"),
+        ("{", "", "unreadable-1"),
+    ] {
+        let (metadata, _) = memory();
+        let store = cluster(metadata.clone(), 3).await;
+        store.create_keyspace("a", small()).await.unwrap();
+        let good = metadata.get(&part(1)).await.unwrap().unwrap().value;
+        let damaged = Op::put(part(1), String::from_utf8_lossy(&good).replace(from, to));
+        metadata.txn(vec![], vec![damaged]).await.unwrap();
+
+        let store = cluster(metadata.clone(), 0).await;
+        let (_, map) = store.create_keyspace("b", small()).await.unwrap();
+        assert_eq!(next(&mut store.watch()).await, ClusterEvent::Map(map.clone()));
+        assert_eq!(store.placement_view().await.unwrap().cluster_state.groups.len(), 2);
+        assert!(map.missing_keyspace(name).to_string().contains(&part(1)));
+        assert!(!map.is_removed(GroupId(1)));
+        assert!(store.create_keyspace(name, small()).await.is_err());
+
+        let map = store.drop_keyspace(name).await.unwrap();
+        assert!(map.is_removed(GroupId(1)) && map.keyspace_by_name("b").is_some());
+        assert_eq!(metadata.get(&part(1)).await.unwrap(), None);
+        store.create_keyspace(name, small()).await.unwrap();
     }
-    put(&metadata, &part(1), r#"{"format":9}"#).await;
-    let error = store.load_map().await.unwrap_err();
-    assert!(
-        matches!(&error, StoreError::NewerFormat { key, found: 9, .. } if *key == part(1)),
-        "{error}"
-    );
-    assert_eq!(store.drop_keyspace("b").await, Err(error));
-    // The watcher must report no new map while a part is unreadable. It reports the next map only after the part is
-    // fixed.
-    let head = metadata.get(HEAD).await.unwrap().unwrap().value;
-    metadata.txn(vec![], vec![Op::put(HEAD, head.clone())]).await.unwrap();
-    metadata.txn(vec![], vec![Op::put(part(1), good)]).await.unwrap();
-    let readable = succeeded(metadata.txn(vec![], vec![Op::put(HEAD, head)]).await);
-    let ClusterEvent::Map(map) = next(&mut events).await else {
-        panic!("the watch must report a map")
-    };
-    assert_eq!((map.version().0, map.keyspaces().len()), (readable.0, 2));
+}
+
+#[tokio::test]
+async fn a_value_that_is_too_large_or_cannot_be_decoded_is_not_stored() {
+    let (metadata, _) = memory();
+    let store = cluster(metadata, 3).await;
+    let (id, before) = store.create_keyspace("a", small()).await.unwrap();
+    let mut keyspace = Keyspace::clone(&before.keyspaces()[&id]);
+    keyspace.options.default_level = fulcrum_types::Level::Bounded(Duration::MAX);
+    let changed = store.change_map(|map, _| {
+        map.insert_keyspace(keyspace.clone());
+        Ok(Some(()))
+    });
+    let registered = store.register_node(NodeId(4), NodeInfo::new("a".repeat(301)), Duration::from_secs(1));
+    for error in [changed.await.unwrap_err(), registered.await.unwrap_err()] {
+        assert!(error.to_string().ends_with("nothing was changed"), "{error}");
+    }
+    assert_eq!(store.load_map().await.unwrap(), before);
+    let mut settings = store.placement_settings().await.unwrap();
+    settings.failover_cooldown = Duration::MAX;
+    assert!(store.set_placement_settings(&settings).await.is_err());
 }
 
 #[tokio::test]

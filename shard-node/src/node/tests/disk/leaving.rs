@@ -90,6 +90,31 @@ fn a_map_older_than_the_configuration_deletes_no_data() {
 }
 
 #[test]
+fn the_data_of_an_unreadable_keyspace_is_kept() {
+    let readable = |version| map(options(Mode::Sync, Fsync::Always)).with_version(MapVersion(version));
+    let unreadable = |version| {
+        let mut map = readable(version);
+        let keyspace = fulcrum_common::map::UnreadableKeyspace {
+            name: "data".into(),
+            reason: "damaged".into(),
+            groups: Vec::new(),
+        };
+        map.insert_unreadable(map.groups()[&GROUP].keyspace, keyspace);
+        map
+    };
+    let disk = MemoryDisk::new();
+    listed_incarnation(&disk);
+    let mut bench = Bench::bare(disk);
+    // The keyspace is unreadable at the start of the node, and later while its replica runs.
+    for (ms, map) in (0..).zip([unreadable(6), readable(7), unreadable(8), readable(9)]) {
+        bench.handle(ms, Event::Map(Arc::new(map)));
+        bench.handle(ms, Event::Tick { disk_healthy: true });
+        bench.iterate(ms);
+    }
+    assert_eq!(restored(&bench), (DataId(5), vec![Index(1)], Index(0)));
+}
+
+#[test]
 fn a_loss_certificate_is_kept_until_its_group_is_dropped() {
     let disk = MemoryDisk::new();
     let mut bench = Bench::on(disk.clone(), options(Mode::Async, Fsync::Always));
