@@ -230,7 +230,7 @@ impl ClientInner {
             let key_guard = Arc::new(self.next_key(until).await?);
             match send(key_guard.key.into()).await {
                 Ok(answer) => return Ok((answer, key_guard)),
-                // The client id is older than the keyspace's idempotency retention, so retry with a new id. This is
+                // The client id is too old, for example after the cluster's time jumped. Retry with a new id. This is
                 // safe, because nothing was applied and no attempt has an unknown outcome.
                 Err(FinalError::Rejected(RequestError::OutcomeExpired)) if !renewed => {
                     renewed = true;

@@ -6,7 +6,7 @@
 //!
 //! - A number is unfinished while its write is in flight. It stays unfinished while an
 //!   [`UnfinishedWrite`](crate::UnfinishedWrite) with that number exists.
-//! - The client requests a new id after 60 s, long before outcomes expire. Writes in flight keep their old id.
+//! - The client requests a new id after 60 s, long before the groups reject the old one. Writes in flight keep their old id.
 //! - Transaction attempts take their numbers from the same sequence. The groups expire transaction outcomes by age and
 //!   ignore the low-water mark.
 //! - The clock that measures the age of an id keeps running while the machine is suspended. If an id still gets too
@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Age at which the client requests a new id. The default retention of outcomes is ten times as long.
+/// Age at which the client requests a new id. Groups accept an id for at least 30 minutes.
 const RENEW_AFTER: Duration = Duration::from_secs(60);
 
 /// Returns the current time on the monotonic clock that measures the age of client ids.
@@ -101,8 +101,10 @@ impl Drop for IdempotencyKeyGuard {
 }
 
 impl IdempotencyKeyGuard {
-    /// Wraps an idempotency key that another process issued, for looking up the outcome of that write.
-    pub(crate) fn elsewhere(key: IdempotencyKey) -> Self {
+    /// Wraps an idempotency key that another process issued, for looking up the outcome of that write. The key gets a
+    /// mark, so that a group reports a write that it may have forgotten as expired.
+    pub(crate) fn elsewhere(mut key: IdempotencyKey) -> Self {
+        key.low_water = key.sequence;
         IdempotencyKeyGuard {
             identity: ClientIdentity::new(key.client, key.issued_at_ms),
             key,

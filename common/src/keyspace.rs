@@ -26,7 +26,7 @@ const _: () = assert!(MAX_GROUPS as usize + 2 <= MAX_TXN_OPS);
 /// to end.
 const LONGEST_GRACE: Duration = Duration::from_secs(600);
 /// Upper limit for the `idempotency_retention` and `tombstone_retention` options, because the retained write outcomes
-/// and tombstones use memory.
+/// and tombstones use disk space.
 const LONGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Maximum difference between the rates of any two monotonic clocks, in parts per million. Leases are safe only within
 /// this bound.
@@ -144,7 +144,7 @@ pub struct KeyspaceOptions {
     pub min_in_sync: u32,
     /// Delimiter of the partition key. If `None`, hash tags determine it.
     pub delimiter: Option<char>,
-    /// How long the outcome of a write is kept for retries.
+    /// How long the outcome of a write is kept for retries, at least. Groups never keep it for less than 1 minute.
     pub idempotency_retention: Duration,
     /// How long the versioned tombstone of a deleted or expired key is kept.
     pub tombstone_retention: Duration,

@@ -1,8 +1,8 @@
 //! The router's own idempotency keys, for writes that arrive without one.
 //!
 //! The router acts as a client of the groups: it has a client id and gives its writes sequence numbers. Its low-water
-//! mark is the lowest sequence number still in flight. Groups accept a client id only for a limited time after it was
-//! issued (`idempotency_retention`), so the router takes a new id long before the old one expires.
+//! mark is the lowest sequence number still in flight. Groups accept an id with a mark for at least 30 minutes after it
+//! was issued, so the router takes a new id long before that.
 
 use fulcrum_common::clock::Clock;
 use fulcrum_common::entropy::random_u64;
@@ -10,7 +10,7 @@ use fulcrum_types::{ClientId, IdempotencyKey, Sequence};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// How long a client id is used, in milliseconds. This is far shorter than any keyspace's `idempotency_retention`.
+/// How long a client id is used, in milliseconds.
 const RENEW_AFTER_MS: u64 = 60_000;
 
 /// Issues idempotency keys.

@@ -108,6 +108,22 @@ mod tests {
     }
 
     #[test]
+    fn a_low_water_mark_counts_only_in_a_tracked_key() {
+        let mark = |tracked, low_water| {
+            let wire = crate::wire::v1::IdempotencyKey {
+                sequence: 9,
+                low_water,
+                tracked,
+                ..Default::default()
+            };
+            let key = IdempotencyKey::try_from(wire).unwrap();
+            assert_eq!(crate::wire::v1::IdempotencyKey::from(key).tracked, tracked);
+            key.low_water.0
+        };
+        assert_eq!([mark(false, 9), mark(true, 9), mark(true, 0)], [0, 9, 1]);
+    }
+
+    #[test]
     fn a_low_water_mark_above_the_sequence_is_rejected() {
         let idempotency = IdempotencyKey {
             client: ClientId(1),

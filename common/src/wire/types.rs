@@ -287,6 +287,7 @@ impl From<IdempotencyKey> for v1::IdempotencyKey {
             sequence: key.sequence.0,
             issued_at_ms: key.issued_at_ms,
             low_water: key.low_water.0,
+            tracked: key.low_water != Sequence::ZERO,
         }
     }
 }
@@ -298,7 +299,7 @@ impl TryFrom<v1::IdempotencyKey> for IdempotencyKey {
             client: ClientId(wire.client),
             sequence: Sequence(wire.sequence),
             issued_at_ms: wire.issued_at_ms,
-            low_water: Sequence(wire.low_water),
+            low_water: Sequence(if wire.tracked { wire.low_water.max(1) } else { 0 }),
         };
         check_idempotency(&key).map(|()| key)
     }

@@ -250,12 +250,11 @@ pub struct IdempotencyKey {
     pub client: ClientId,
     /// The client's number for this request.
     pub sequence: Sequence,
-    /// Time at which a server issued the client's id, in milliseconds since the Unix epoch. The keyspace's
-    /// `idempotency_retention` counts from this time. After that period, the group drops the stored outcome and rejects
-    /// the request as expired.
+    /// Time at which a server issued the client's id, in milliseconds since the Unix epoch. The client supplies it, so
+    /// it must never decide how long a group stores something.
     pub issued_at_ms: u64,
     /// The low-water mark. All requests of this client with a lower sequence number have completed. Their outcomes are
-    /// dropped, and retries of them are rejected.
+    /// dropped, and retries of them are rejected. A client that sends a mark must also renew its id. 0 means no mark.
     pub low_water: Sequence,
 }
 

@@ -67,7 +67,7 @@ pub(super) fn delete_retry_table(
     group: GroupId,
     generation: Generation,
 ) -> Result<(), StorageError> {
-    for kind in [StateKind::Outcome, StateKind::Client] {
+    for kind in [StateKind::Outcome, StateKind::Client, StateKind::ClientDue] {
         let (start, end) = state_range(group, generation, kind);
         let doomed: Result<Vec<_>, _> = store.range(Space::State, &start, &end).collect();
         for (key, _) in doomed? {

@@ -29,7 +29,7 @@ pub enum StateKind {
     Due = 3,
     /// Client and sequence number -> outcome of a write.
     Outcome = 4,
-    /// Client -> issue time and low-water mark.
+    /// Client -> its low-water mark and expiry times. The empty key holds the times of the retry table.
     Client = 5,
     /// Key -> value that a prepared transaction would write.
     Intent = 6,
@@ -54,11 +54,15 @@ pub enum StateKind {
     Dot = 15,
     /// In `leaderless`: keys that wait for garbage collection or expiry.
     Task = 16,
+    /// Index of (time, client). At that time, the state machine deletes the client's old outcomes, or the client.
+    ClientDue = 20,
+    /// Index of the transactions that are prepared, or committed and not yet resolved by all participants.
+    OpenTransaction = 21,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 12] = [
+    pub const ALL: [StateKind; 14] = [
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -71,6 +75,8 @@ impl StateKind {
         StateKind::Slots,
         StateKind::Touched,
         StateKind::ImportedMarker,
+        StateKind::ClientDue,
+        StateKind::OpenTransaction,
     ];
 
     /// Returns the kind of an ordered group with this tag.

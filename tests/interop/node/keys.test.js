@@ -97,7 +97,7 @@ test('levels and sessions: every level works, and a session reads its own writes
 
 test('idempotent retries: a repeated write is applied once', async () => {
   const { client: id, issued_at_ms } = await ask(kv, 'OpenSession', {});
-  const idempotency = { client: id, sequence: 1, issued_at_ms, low_water: 1 };
+  const idempotency = { client: id, sequence: 1, issued_at_ms };
   const mine = put(SYNC, 'once', 'mine', { idempotency, condition: { absent: {} } });
   const first = await ask(kv, 'Put', mine);
   await ask(kv, 'Put', put(SYNC, 'once', "another's"));

@@ -111,7 +111,7 @@ def test_a_batch_has_a_result_for_each_write_and_key(kv, sync):
 @feature("idempotent retries")
 def test_a_repeated_write_is_applied_once(kv, sync):
     session = kv.OpenSession(kv_pb2.OpenSessionRequest())
-    key = types_pb2.IdempotencyKey(client=session.client, sequence=1, issued_at_ms=session.issued_at_ms, low_water=1)
+    key = types_pb2.IdempotencyKey(client=session.client, sequence=1, issued_at_ms=session.issued_at_ms)
     first = kv.Put(put(sync, b"once", b"mine", idempotency=key, condition=absent()))
     kv.Put(put(sync, b"once", b"another's"))
     again = kv.Put(put(sync, b"once", b"mine", idempotency=key, condition=absent()))

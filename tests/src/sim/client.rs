@@ -56,7 +56,9 @@ impl Process {
             return None;
         }
         self.open.insert(sequence);
-        let low_water = self.open.first().copied().unwrap_or(sequence);
+        // Half of the processes send no low-water mark, like programs without a client library.
+        let low_water = self.open.first().filter(|_| self.id.0.is_multiple_of(2));
+        let low_water = low_water.copied().unwrap_or(Sequence::ZERO);
         Some(IdempotencyKey {
             client: self.id,
             sequence,

@@ -327,7 +327,7 @@ async fn an_ordered_increment_is_exact_and_its_failure_affects_no_other_write() 
             client: session.client,
             sequence: 1,
             issued_at_ms: session.issued_at_ms,
-            low_water: 1,
+            ..Default::default()
         }),
         ..increment("n", -5)
     };

@@ -344,7 +344,7 @@ async fn a_retry_of_a_coalesced_write_is_recognized() {
             client: identity.client,
             sequence: number + 1,
             issued_at_ms: identity.issued_at_ms,
-            low_water: 1,
+            ..Default::default()
         }),
         ..write("accounts", format!("k{number}"), "v")
     };

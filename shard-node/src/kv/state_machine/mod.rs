@@ -75,18 +75,16 @@ const SWEEP_PER_ENTRY: usize = 64;
 /// never change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// How long the retry table keeps a write's outcome. The period starts when the writer's client id was issued, not
-    /// when the write was applied. It is measured in replicated time.
+    /// How long the outcomes of writes and commits are kept at least.
     pub retention: Duration,
+    /// The retry table keeps outcomes at least this long, whatever the retention. Retries must outlast a failover.
+    pub retry_window_min: Duration,
+    /// How long the retry table keeps a client's low-water mark after its last outcome.
+    pub idle_client: Duration,
+    /// How far one entry advances the retry table's clock at most.
+    pub retry_clock_step: Duration,
     /// How long a tombstone is kept. This must be at least twice the maximum transaction age.
     pub tombstones: Duration,
-    /// Maximum number of outcomes kept for one client.
-    pub outcomes_per_client: usize,
-    /// Maximum number of clients in the retry table.
-    pub clients: usize,
-    /// Approximate size limit of the retry table, in bytes. The last accepted request may take the table above the
-    /// limit.
-    pub retry_bytes: usize,
     /// Maximum age of a transaction, from its begin to its decision.
     pub max_transaction_age: Duration,
     /// How far a timestamp may be ahead of this group's replicated time. This allows for timestamps issued by other
@@ -94,9 +92,6 @@ pub struct Limits {
     pub spread: Duration,
     /// Maximum number of transactions that are prepared and not resolved.
     pub prepared: usize,
-    /// Maximum number of commit records kept beyond the maximum transaction age, to answer clients that ask for the
-    /// outcome.
-    pub decided: usize,
     /// Determines the slot of a key.
     pub partitioning: Partitioning,
     /// The version base of the first entry.
@@ -107,14 +102,13 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             retention: Duration::from_secs(3600),
+            retry_window_min: Duration::from_secs(60),
+            idle_client: Duration::from_secs(3600),
+            retry_clock_step: Duration::from_secs(1),
             tombstones: Duration::from_secs(60),
-            outcomes_per_client: 16_384,
-            clients: 100_000,
-            retry_bytes: 16 * 1024 * 1024,
             max_transaction_age: MAX_TRANSACTION_AGE,
             spread: MAX_GROUP_TIME_SPREAD,
             prepared: 10_000,
-            decided: 200_000,
             partitioning: Partitioning::default(),
             version_base: 0,
         }
@@ -124,6 +118,14 @@ impl Default for Limits {
 impl Limits {
     fn retention_ms(&self) -> u64 {
         millis(self.retention)
+    }
+
+    fn retry_window_ms(&self) -> u64 {
+        millis(self.retention.max(self.retry_window_min))
+    }
+
+    fn idle_client_ms(&self) -> u64 {
+        millis(self.idle_client)
     }
 
     fn tombstone_ms(&self) -> u64 {
@@ -183,28 +185,12 @@ impl ApplyOutcome {
 /// Why a committed command was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum ApplyRejection {
-    /// The request is older than the retention period, or its sequence number is below its client's low-water mark.
+    /// The request's id is too old, or its sequence number is below its client's low-water mark.
     #[error("the idempotency key or transaction id has expired")]
     OutcomeExpired,
-    /// The client id's issue time is ahead of replicated time by more than the largest allowed difference between
-    /// groups.
-    #[error("the client id's issue time is too far in the future; the request was not applied; use a new client id")]
-    IssuedInTheFuture,
-    /// The same client id was used with another issue time.
-    #[error("the client id was used before with another issue time; the request was not applied; use a new client id")]
-    IssueTimeChanged,
-    /// The client has too many requests above its low-water mark.
-    #[error(
-        "too many requests above the client's low-water mark; the request was not applied; raise the mark, or use a \
-         new client id"
-    )]
-    TooManyOutcomes,
-    /// The retry table has too many clients.
-    #[error("the retry table of the group has too many clients")]
-    TooManyClients,
-    /// The retry table has reached its size limit.
-    #[error("the retry table of the group is full")]
-    RetryTableFull,
+    /// No low-water mark could pass the sequence number.
+    #[error("the sequence number is 2^64 - 1; the request was not applied; number the writes with a counter from 1")]
+    SequenceTooHigh,
     /// The transaction's begin time is too far in the future.
     #[error(
         "the begin time of the transaction is too far in the future; nothing was applied; request a new client id and \
@@ -240,9 +226,7 @@ impl From<ApplyRejection> for RequestError {
     fn from(error: ApplyRejection) -> Self {
         match error {
             ApplyRejection::OutcomeExpired => RequestError::OutcomeExpired,
-            ApplyRejection::TooManyClients | ApplyRejection::RetryTableFull | ApplyRejection::TooManyPrepared => {
-                RequestError::Overloaded
-            }
+            ApplyRejection::TooManyPrepared => RequestError::Overloaded,
             ApplyRejection::PausedForBackup => RequestError::PausedForBackup,
             ApplyRejection::SlotMoving => RequestError::SlotMoving,
             ApplyRejection::TransactionIdReused(id) => RequestError::TransactionIdReused { id },
@@ -313,7 +297,7 @@ impl StateMachine {
             generation,
             limits,
             applied,
-            retries: RetryTable::load(store, place, applied.position.index)?,
+            retries: RetryTable::load(store, place)?,
             next_due_ms: due::first_due(store, place, StateKind::Due)?,
             cache: Cache::new(cache_bytes),
             annotation: EntryAnnotation::default(),
@@ -323,7 +307,6 @@ impl StateMachine {
             bugs: Bugs::default(),
         };
         machine.ownership.bases.start_at(machine.limits.version_base);
-        machine.log_markers(machine.ownership.is_source(), applied.position.index);
         Ok(machine)
     }
 
@@ -367,6 +350,7 @@ impl StateMachine {
             time: entry.time,
             version: self.version_bases().version_at(index),
         };
+        self.advance_retry_clock(entry.time);
         let outcome = match &entry.payload {
             Payload::Noop => ApplyOutcome::Noop,
             Payload::Command(bytes) => {
@@ -377,7 +361,8 @@ impl StateMachine {
         let sweep = SWEEP_PER_ENTRY.max(2 * outcome.writes());
         self.sweep_due(store, moment, sweep)?;
         self.sweep_transactions(store, moment, SWEEP_PER_ENTRY)?;
-        self.retries.sweep(store, self.place(), &self.limits, entry.time, sweep);
+        // The write of a new client causes two visits and one deleted outcome.
+        self.sweep_retries(store, entry.time, 2 * sweep)?;
         if !self.annotation.is_empty() {
             let annotation = std::mem::take(&mut self.annotation);
             put_annotation(store, self.group, index, &annotation.encode());
@@ -393,7 +378,7 @@ impl StateMachine {
     /// Stages the applied position and the changed client records of the retry table. Calling it once for many entries
     /// saves writes.
     pub fn stage_applied(&mut self, store: &mut Store) {
-        self.retries.stage_clients(store, self.place());
+        self.retries.stage(store, self.place());
         self.applied.stage(store, self.group, self.generation);
     }
 

@@ -4,6 +4,7 @@ mod changes;
 mod coalesced;
 mod increments;
 mod moves;
+mod retries;
 mod transactions;
 
 use super::*;
@@ -52,6 +53,11 @@ impl Bench {
 
     fn write(&mut self, time: u64, idempotency: Option<IdempotencyKey>, op: WriteOp) -> ApplyOutcome {
         self.apply(time, writes(idempotency, vec![op])).unwrap()
+    }
+
+    fn restart(&mut self) {
+        let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
+        self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 10_000).unwrap();
     }
 
     fn get(&mut self, key: &'static str) -> Option<(Bytes, u64)> {
@@ -124,6 +130,16 @@ fn request(sequence: u64, issued_at_ms: u64, low_water: u64) -> Option<Idempoten
         issued_at_ms,
         low_water,
     })
+}
+
+/// Limits under which outcomes stay for `ms`, and marks for three times as long.
+fn short_retention(ms: u64) -> Limits {
+    Limits {
+        retention: Duration::from_millis(ms),
+        retry_window_min: Duration::ZERO,
+        idle_client: Duration::from_millis(2 * ms),
+        ..Limits::default()
+    }
 }
 
 fn applied(version: u64, existed: bool) -> ApplyOutcome {
@@ -273,131 +289,6 @@ fn a_retry_returns_the_first_outcome() {
 }
 
 #[test]
-fn overlapping_requests_keep_all_outcomes_above_the_low_water_mark() {
-    let mut bench = Bench::new(Limits::default());
-    bench.write(10, request(3, 5, 1), put("a", "x"));
-    bench.write(10, request(2, 5, 1), put("b", "x"));
-    assert!(matches!(
-        bench.write(10, request(3, 5, 1), put("a", "x")),
-        ApplyOutcome::Repeated(_)
-    ));
-    bench.write(10, request(4, 5, 3), put("c", "x"));
-    assert_eq!(bench.count(StateKind::Outcome), 2);
-    let refused = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
-    assert_eq!(bench.write(10, request(2, 5, 3), put("b", "z")), refused);
-    assert!(matches!(
-        bench.write(10, request(3, 5, 3), put("a", "x")),
-        ApplyOutcome::Repeated(_)
-    ));
-}
-
-#[test]
-fn a_client_id_from_a_group_with_a_later_time_is_accepted() {
-    let mut bench = Bench::new(Limits::default());
-    let (hour, retention) = (3_600_000, Limits::default().retention_ms());
-    let ahead = 10 + 2 * hour;
-    assert!(matches!(
-        bench.write(10, request(1, ahead, 1), put("a", "x")),
-        ApplyOutcome::Written(_)
-    ));
-    assert!(matches!(
-        bench.write(ahead + retention, request(1, ahead, 1), put("a", "y")),
-        ApplyOutcome::Repeated(_)
-    ));
-    let refused = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
-    assert_eq!(
-        bench.write(ahead + retention + 1, request(1, ahead, 1), put("a", "y")),
-        refused
-    );
-    // An issue time in microseconds instead of milliseconds.
-    let wrong_unit = request(1, 1_800_000_000_000_000, 1);
-    let refused = ApplyOutcome::Rejected(ApplyRejection::IssuedInTheFuture);
-    assert_eq!(bench.write(1_800_000_000_000, wrong_unit, put("a", "y")), refused);
-}
-
-#[test]
-fn an_expired_outcome_is_removed_and_its_request_is_rejected() {
-    let limits = Limits {
-        retention: Duration::from_millis(100),
-        ..Limits::default()
-    };
-    let mut bench = Bench::new(limits);
-    bench.write(10, request(1, 5, 1), put("a", "x"));
-    assert!(matches!(
-        bench.write(105, request(1, 5, 1), put("a", "x")),
-        ApplyOutcome::Repeated(_)
-    ));
-    let refused = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
-    assert_eq!(bench.write(106, request(1, 5, 1), put("a", "x")), refused);
-    assert_eq!(
-        (bench.count(StateKind::Outcome), bench.count(StateKind::Client)),
-        (0, 0)
-    );
-    let key = request(1, 5, 1).unwrap();
-    assert_eq!(
-        bench.machine.outcome(&bench.store, &key, Slot(0)).unwrap(),
-        RecordedOutcome::Expired
-    );
-}
-
-#[test]
-fn the_retry_table_limits_clients_and_their_outcomes() {
-    let limits = Limits {
-        outcomes_per_client: 2,
-        clients: 1,
-        ..Limits::default()
-    };
-    let mut bench = Bench::new(limits);
-    bench.write(10, request(1, 5, 1), put("a", "x"));
-    bench.write(10, request(2, 5, 1), put("a", "x"));
-    let refused = ApplyOutcome::Rejected(ApplyRejection::TooManyOutcomes);
-    assert_eq!(bench.write(10, request(3, 5, 1), put("a", "x")), refused);
-    assert_eq!(bench.write(10, request(3, 5, 2), put("a", "x")), applied(4, true));
-    let other = IdempotencyKey {
-        client: ClientId(10),
-        ..request(1, 5, 1).unwrap()
-    };
-    let refused = ApplyOutcome::Rejected(ApplyRejection::TooManyClients);
-    assert_eq!(bench.write(10, Some(other), put("a", "x")), refused);
-}
-
-#[test]
-fn the_retry_table_limits_its_bytes_and_drops_finished_requests() {
-    let limits = Limits {
-        retry_bytes: 2000,
-        ..Limits::default()
-    };
-    let mut bench = Bench::new(limits.clone());
-    let refused = ApplyOutcome::Rejected(ApplyRejection::RetryTableFull);
-    let accepted = (1..100)
-        .take_while(|n| bench.write(10, request(*n, 5, 1), put("a", "x")) != refused)
-        .count() as u64;
-    assert!((20..40).contains(&accepted), "{accepted} requests fit into the table");
-    let generation = bench.machine.generation;
-    bench.machine = StateMachine::open(&bench.store, GROUP, generation, limits, 0).unwrap();
-    let again = request(accepted + 1, 5, 1);
-    assert_eq!(
-        bench.write(10, again, put("a", "x")),
-        refused,
-        "the size must be the same after a restart"
-    );
-    let other = IdempotencyKey {
-        client: ClientId(10),
-        ..request(1, 5, 1).unwrap()
-    };
-    assert_eq!(bench.write(10, Some(other), put("a", "x")), refused);
-    let finished = request(accepted + 1, 5, accepted);
-    assert!(matches!(
-        bench.write(10, finished, put("a", "x")),
-        ApplyOutcome::Written(_)
-    ));
-    assert!(matches!(
-        bench.write(10, Some(other), put("a", "x")),
-        ApplyOutcome::Written(_)
-    ));
-}
-
-#[test]
 fn an_unknown_command_fails_with_its_index() {
     let mut bench = Bench::new(Limits::default());
     let error = bench
@@ -442,67 +333,6 @@ fn scans_return_rows_in_order_and_within_their_limits() {
     );
 }
 
-/// Random clients send new requests and repeat old ones while time passes. The state machine is reopened from the store
-/// at random steps.
-#[test]
-fn no_request_is_applied_twice() {
-    let limits = Limits {
-        retention: Duration::from_millis(300),
-        outcomes_per_client: 6,
-        clients: 3,
-        ..Limits::default()
-    };
-    for seed in 0..40 {
-        let mut random = Random::new(seed);
-        let mut bench = Bench::new(limits.clone());
-        let mut time = 1000;
-        let mut requests: Vec<IdempotencyKey> = Vec::new();
-        let mut written: std::collections::BTreeMap<(u64, u64, u64), Vec<WriteOutcome>> = Default::default();
-        for step in 0..400 {
-            time += random.below(6);
-            let client = random.below(5);
-            let key = if requests.is_empty() || random.below(2) == 0 {
-                let issued_at_ms = time / 200 * 200;
-                let client = ClientId(client + 10 * (issued_at_ms / 200));
-                let low_water = Sequence(step / 2 + random.below(4));
-                IdempotencyKey {
-                    client,
-                    sequence: Sequence(step),
-                    issued_at_ms,
-                    low_water,
-                }
-            } else {
-                requests[random.below(requests.len() as u64) as usize]
-            };
-            requests.push(key);
-            let name = (key.client.0, key.sequence.0, key.issued_at_ms);
-            match bench.write(time, Some(key), put("a", "x")) {
-                ApplyOutcome::Written(outcomes) => {
-                    assert!(key.issued_at_ms + 300 >= time);
-                    assert_eq!(
-                        written.insert(name, outcomes),
-                        None,
-                        "seed {seed}: {key:?} applied twice"
-                    );
-                }
-                ApplyOutcome::Repeated(outcomes) => assert_eq!(written.get(&name), Some(&outcomes)),
-                ApplyOutcome::Rejected(_) => {}
-                other => unreachable!("a write cannot have this outcome: {other:?}"),
-            }
-            if random.below(20) == 0 {
-                let generation = bench.machine.generation;
-                bench.machine = StateMachine::open(&bench.store, GROUP, generation, limits.clone(), 0).unwrap();
-            }
-        }
-        assert!(written.len() > 50);
-        bench.apply(time + 1000, Payload::Noop).unwrap();
-        assert_eq!(
-            (bench.count(StateKind::Outcome), bench.count(StateKind::Client)),
-            (0, 0)
-        );
-    }
-}
-
 /// Compares a state machine that is reopened after every write with one that is not. Both must stay equal, including
 /// the removal of old records.
 #[test]
@@ -511,9 +341,7 @@ fn restarts_do_not_change_the_state() {
         let mut random = Random::new(seed);
         let limits = Limits {
             tombstones: Duration::from_millis(40),
-            retention: Duration::from_millis(90),
-            retry_bytes: 440,
-            ..Limits::default()
+            ..short_retention(90)
         };
         let (mut steady, mut restarted) = (Bench::new(limits.clone()), Bench::new(limits.clone()));
         let mut time = 100;

@@ -24,10 +24,7 @@ impl StateMachine {
             return Ok(ApplyOutcome::Rejected(ApplyRejection::SlotMoving));
         }
         if let Some(key) = idempotency {
-            match self
-                .retries
-                .check(store, self.place(), &self.limits, key, moment.time)?
-            {
+            match self.check_retry(store, key, moment.time)? {
                 Seen::New => {}
                 Seen::Before(recorded) if self.has_moved() => {
                     return self.write_rest(store, moment, key, first, ops, recorded);
@@ -44,10 +41,9 @@ impl StateMachine {
             outcomes.push(self.write_one(store, moment, number, op)?);
         }
         if let Some(key) = idempotency {
-            let (place, partitioning) = (self.place(), self.limits.partitioning);
+            let partitioning = self.limits.partitioning;
             let slots = ops.iter().map(|op| slot_of(&op.key, partitioning));
-            self.retries
-                .record(store, place, moment.index, key, slots.zip(outcomes.iter().cloned()));
+            self.record_retry(store, key, moment.time, slots.zip(outcomes.iter().cloned()), true)?;
         }
         Ok(ApplyOutcome::Written(outcomes))
     }
@@ -84,8 +80,7 @@ impl StateMachine {
             recorded.push((self.slot_of(&op.key), outcome.clone()));
             outcomes.push(outcome);
         }
-        self.retries
-            .record(store, self.place(), moment.index, key, recorded.into_iter());
+        self.record_retry(store, key, moment.time, recorded.into_iter(), false)?;
         Ok(ApplyOutcome::Written(outcomes))
     }
 
@@ -159,17 +154,18 @@ impl StateMachine {
     /// Returns the recorded outcome of a request that wrote a key in `slot`, as of the applied position. The outcome
     /// covers the request's writes in this group.
     pub fn outcome(&self, store: &Store, key: &IdempotencyKey, slot: Slot) -> Result<RecordedOutcome, StorageError> {
-        let mut recorded = match self
-            .retries
-            .look_up(store, self.place(), &self.limits, key, self.applied.time)?
-        {
+        let unknown = match self.may_have_forgotten(store, key)? {
+            true => RecordedOutcome::Expired,
+            false => RecordedOutcome::NotSeen,
+        };
+        let mut recorded = match self.find_retry(store, key)? {
             Seen::Before(recorded) => recorded,
-            Seen::New => return Ok(RecordedOutcome::NotSeen),
+            Seen::New => return Ok(unknown),
             Seen::Rejected(_) => return Ok(RecordedOutcome::Expired),
         };
         if let Some(owned) = self.owned_slots() {
             if recorded.iter().all(|(written, _)| *written != slot) {
-                return Ok(RecordedOutcome::NotSeen);
+                return Ok(unknown);
             }
             recorded.retain(|(written, _)| owned.contains(*written));
         }

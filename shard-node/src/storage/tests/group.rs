@@ -171,10 +171,8 @@ fn applied_state_is_written_when_a_compaction_depends_on_it() {
     let reopened = open(&disk.survivor());
     let group = GroupStore::open(&reopened, GROUP).unwrap().storage;
     assert_eq!(self::machine(&reopened, &group).applied().position.index, Index(30));
-    // The store never wrote the outcomes of finished requests. Of the 30 outcomes, only the latest ones of each client
-    // remain.
     let (start, end) = state_range(GROUP, group.generation(), StateKind::Outcome);
-    assert_eq!(reopened.range(Space::State, &start, &end).count(), 25);
+    assert_eq!(reopened.range(Space::State, &start, &end).count(), 30);
 }
 
 #[test]

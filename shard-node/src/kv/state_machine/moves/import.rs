@@ -91,7 +91,7 @@ impl StateMachine {
         incoming.imported = page.read_at.index;
         // Copy the key, because it shares the memory of the whole page.
         incoming.copy_start = copy_start.and(page.next.as_deref()).map(Bytes::copy_from_slice);
-        let (moving, place) = (incoming.moving, self.place());
+        let moving = incoming.moving;
         // `Adopt` raises the base exactly. Raise it now too, because a forced start can end a move without `Adopt`.
         if !self.bugs.has(Bug::VersionsStartAgain) {
             self.ownership
@@ -104,7 +104,7 @@ impl StateMachine {
                 // A late duplicate of a page must not overwrite a key that this group has adopted meanwhile.
                 MovedRecord::Key(key, _) if !moving.contains(self.slot_of(&key)) => {}
                 MovedRecord::Key(key, record) => self.import_key(store, moment, &key, record, copy_start.is_some())?,
-                MovedRecord::Client(client) => self.retries.import(store, place, moment.index, client, &moving)?,
+                MovedRecord::Client(client) => self.import_client(store, moment.time, client, &moving)?,
                 MovedRecord::Marker(marker) => self.import_marker(store, moment, marker)?,
             }
         }

@@ -12,12 +12,14 @@
 //! **Out of scope.** The driver (`fulcrum_slot_move`) orders the steps, and the cluster map decides the owner.
 
 mod import;
+mod listed;
 mod ownership;
 mod pull;
 mod purge;
 mod steps;
 
 pub(in crate::kv) use import::check_records;
+pub(super) use listed::Listed;
 pub(super) use ownership::Ownership;
 
 use super::{StateMachine, VersionBases};

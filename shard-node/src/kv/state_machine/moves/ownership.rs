@@ -99,10 +99,6 @@ impl Ownership {
         self.owned
     }
 
-    pub(in crate::kv::state_machine) fn is_source(&self) -> bool {
-        matches!(self.task, Task::Source(_))
-    }
-
     pub(super) fn sealed(&self) -> Option<&SlotSet> {
         match &self.task {
             Task::Source(outgoing) => outgoing.seal.as_ref().map(|seal| &seal.slots),

@@ -1,16 +1,21 @@
 //! Reads pages at the source. A read changes nothing, so the source holds no snapshot for a move.
 //!
-//! A pass over the changes has four sections. The cursor between two pages is the number of a section, followed by the
-//! next key in that section.
+//! A pass over the changes has several sections. The cursor between two pages is the number of a section, followed by
+//! the next key in that section. The first pass reads the whole retry table and all transaction records. Later passes
+//! read the list of their changes.
 
 use super::import::MovedRecord;
+use super::listed::{Listed, list_start};
 use super::ownership::Task;
 use super::{TOUCHED_PREFIX, skip_cost, touched_key};
 use crate::bugs::Bug;
+use crate::kv::state_machine::retry::MovedClient;
+use crate::kv::state_machine::transactions::id_from_key;
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Bytes, BytesMut};
-use fulcrum_types::{Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
+use fulcrum_common::record::{Decoder, Malformed, decode_with};
+use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
 use std::ops::ControlFlow;
 
 /// The largest budget of a page. With one more value, a page still fits in a log entry.
@@ -21,9 +26,12 @@ const RECORD_COST: usize = 32;
 /// Sections of a pass over the changes, in order.
 mod section {
     pub(super) const KEYS: u8 = 0;
-    pub(super) const CLIENTS: u8 = 1;
-    pub(super) const OWN_MARKERS: u8 = 2;
-    pub(super) const IMPORTED_MARKERS: u8 = 3;
+    pub(super) const OUTCOMES: u8 = 1;
+    /// Marks must follow outcomes. A mark replaces the outcomes that the source deletes during the pass.
+    pub(super) const MARKS: u8 = 2;
+    pub(super) const OWN_MARKERS: u8 = 3;
+    pub(super) const IMPORTED_MARKERS: u8 = 4;
+    pub(super) const LISTED: u8 = 5;
 }
 
 /// Either the key at which a full page ends, or the end of the section.
@@ -58,8 +66,8 @@ impl PageBuilder {
 impl StateMachine {
     /// Reads one page of move `id`. If this group is not its source, returns the state of the move instead.
     pub fn pull(&self, store: &Store, id: MoveId, pull: &Pull, budget: u32) -> Result<MoveState, StorageError> {
-        let moving = match &self.ownership.task {
-            Task::Source(outgoing) if id == self.ownership.latest => outgoing.moving,
+        let (moving, begun) = match &self.ownership.task {
+            Task::Source(outgoing) if id == self.ownership.latest => (outgoing.moving, outgoing.begun.index),
             _ => return Ok(self.move_state(id, self.time(), false)),
         };
         let budget = budget.min(BUDGET_MAX) as usize;
@@ -77,11 +85,11 @@ impl StateMachine {
             } => {
                 let (&first, mut start) = resume.split_first().unwrap_or((&section::KEYS, &[]));
                 let mut next = None;
-                for section in first..=section::IMPORTED_MARKERS {
+                for section in first..=section::LISTED {
                     let end = match section {
                         section::KEYS => self.pull_touched(store, &mut page, *slots & moving, *keys_after, start)?,
-                        section::CLIENTS => self.pull_clients(store, &mut page, &moving, *markers_after, start)?,
-                        _ => self.pull_markers(store, &mut page, section, *markers_after, start)?,
+                        _ if (section == section::LISTED) == (*markers_after < begun) => ControlFlow::Continue(()),
+                        _ => self.pull_records(store, &mut page, &moving, section, *markers_after, start)?,
                     };
                     if let ControlFlow::Break(key) = end {
                         next = Some([&[section][..], &key].concat().into());
@@ -160,42 +168,62 @@ impl StateMachine {
         Ok(ControlFlow::Continue(()))
     }
 
-    fn pull_clients(
+    /// Reads a section of the retry table or of the transaction records.
+    fn pull_records(
         &self,
         store: &Store,
         page: &mut PageBuilder,
         moving: &SlotSet,
+        section: u8,
         after: Index,
         start: &[u8],
     ) -> Section {
-        if self.bugs.has(Bug::OutcomesStay) {
-            return Ok(ControlFlow::Continue(()));
-        }
-        for (cursor, sequence) in self.retries.changed_since(after, start) {
+        type Decode = fn(&mut Decoder) -> Result<Listed, Malformed>;
+        let (kind, first, decode): (_, _, Decode) = match section {
+            section::OUTCOMES => (StateKind::Outcome, vec![], |key| {
+                Ok(Listed::Outcome(ClientId(key.u64()?), key.u64()?))
+            }),
+            // The record with the empty key is not a client.
+            section::MARKS => (StateKind::Client, vec![0], |key| Ok(Listed::Mark(ClientId(key.u64()?)))),
+            section::OWN_MARKERS => (StateKind::Transaction, vec![], |key| {
+                id_from_key(key).map(Listed::Transaction)
+            }),
+            section::IMPORTED_MARKERS => (StateKind::ImportedMarker, vec![], |key| {
+                id_from_key(key).map(Listed::ImportedMarker)
+            }),
+            _ => (StateKind::Touched, list_start(after.next()), Listed::get),
+        };
+        let first = state_key(self.group, self.generation, kind, first.as_slice().max(start));
+        let (_, end) = state_range(self.group, self.generation, kind);
+        let slot_bits = MovedClient::slot_bits(moving);
+        let client = |id, sequence| -> Result<_, StorageError> {
+            let client = self.export_client(store, id, sequence, moving, slot_bits)?;
+            Ok(client
+                .filter(|_| !self.bugs.has(Bug::OutcomesStay))
+                .map(MovedRecord::Client))
+        };
+        let marker = |id, is_own| -> Result<_, StorageError> {
+            let marker = self.export_marker(store, id, is_own)?;
+            Ok(marker
+                .filter(|_| !self.bugs.has(Bug::MarkersStay))
+                .map(MovedRecord::Marker))
+        };
+        for record in store.range(Space::State, &first, &end) {
+            let (key, value) = record?;
+            let own = key.slice(STATE_PREFIX..);
             if page.is_full() {
-                return Ok(ControlFlow::Break(cursor.encode()));
+                return Ok(ControlFlow::Break(own));
             }
-            match self
-                .retries
-                .export(store, self.place(), cursor.client, sequence, moving)?
-            {
-                Some(client) => page.push(&MovedRecord::Client(client)),
-                None => page.overhead += RECORD_COST,
+            let moved = match decode_with(own, decode).map_err(|e| damaged("key of a moving record", e))? {
+                Listed::Outcome(id, sequence) => client(id, Some(sequence))?,
+                Listed::Mark(id) => client(id, None)?,
+                Listed::Transaction(id) => marker(id, true)?,
+                Listed::ImportedMarker(id) => marker(id, false)?,
+            };
+            match moved {
+                Some(moved) => page.push(&moved),
+                None => page.overhead += skip_cost(&key, &value),
             }
-        }
-        Ok(ControlFlow::Continue(()))
-    }
-
-    fn pull_markers(&self, store: &Store, page: &mut PageBuilder, section: u8, after: Index, start: &[u8]) -> Section {
-        if self.bugs.has(Bug::MarkersStay) {
-            return Ok(ControlFlow::Continue(()));
-        }
-        for marker in self.markers_since(store, section == section::OWN_MARKERS, after, start) {
-            let marker = marker?;
-            if page.is_full() {
-                return Ok(ControlFlow::Break(marker.cursor()));
-            }
-            page.push(&MovedRecord::Marker(marker));
         }
         Ok(ControlFlow::Continue(()))
     }

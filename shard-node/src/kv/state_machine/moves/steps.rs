@@ -53,7 +53,6 @@ impl StateMachine {
                 _ => {}
             }
         }
-        self.log_markers(self.ownership.is_source(), moment.index);
         self.ownership.stage(store, self.place());
         Ok(ApplyOutcome::Move(Box::new(self.move_state(id, moment.time, stored))))
     }

@@ -1,30 +1,41 @@
 //! The retry table: outcomes of past writes by client and sequence number. It prevents a retry from being applied
 //! twice.
 //!
-//! One condition decides both when the table drops an outcome and when it rejects retries of that request: `issue
-//! time + retention < replicated time`. Both checks use the time in the log, so a clock error cannot cause a request to
-//! be applied twice.
+//! **Guarantees.** The table is in the store and has no size limit, so no client can fill it for others. The times in a
+//! request never decide how long a record stays. Memory and the work per entry do not depend on the number of clients.
 //!
-//! A client can have several requests in flight. The table therefore keeps all outcomes above the client's low-water
-//! mark, and rejects requests below the mark.
+//! **Protocol.** The table deletes an outcome only below its client's low-water mark, and rejects requests below that
+//! mark. A client library raises its own mark. For all clients, the [`sweep`] raises the mark above each outcome that
+//! is older than the retention. The mark outlives the outcomes by [`Limits::idle_client`].
 //!
-//! The outcomes are in the store. Only their sequence numbers and sizes are in memory. The table's size is computed
-//! from its content alone, so all replicas reject the same requests at the size limit, even after a restart.
+//! After that, the group cannot tell a late duplicate from the next write of an idle client, and applies it. Keys with a
+//! low-water mark avoid this. Their client renews its id, so the group rejects an old id before it forgets the mark.
+//!
+//! Ages are measured on the table's own clock. It follows replicated time, but leaves out jumps. A wrong wall clock
+//! therefore cannot make the table forget a recent write.
+//!
+//! [`Limits::idle_client`]: super::Limits::idle_client
 
 mod moved;
+mod record;
+mod sweep;
 
 pub(super) use moved::MovedClient;
+pub(super) use record::Recorded;
 
-use super::{ApplyRejection, Limits, damaged};
-use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key, state_range};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use fulcrum_common::record::slot_move::{get_slot, put_slot};
-use fulcrum_common::record::{Decoder, Malformed, decode_with, put_signed, put_varint};
-use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, Version, WriteOutcome};
-use std::collections::{BTreeMap, BTreeSet};
+use super::due::NEVER;
+use super::moves::Listed;
+use super::{ApplyRejection, StateMachine, damaged};
+use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
+use bytes::{Bytes, BytesMut};
+use fulcrum_common::record::{Decoder, decode_with, encode_with, put_varint};
+use fulcrum_types::{ClientId, GroupId, IdempotencyKey, Index, ReplicatedTime, Sequence, Slot, WriteOutcome};
+use record::{Client, get_outcomes, put_outcomes, slot_bit};
+use std::collections::BTreeMap;
 
-/// The outcomes of a request's writes, in order, each with the slot of its key.
-pub(super) type Recorded = Vec<(Slot, WriteOutcome)>;
+/// After this many writes of a client, the table deletes up to twice as many outcomes below the client's mark. Most
+/// outcomes of a busy client library thus never reach the disk.
+const TRIM_EVERY: u64 = 64;
 
 /// What the table knows about a request before it is applied.
 pub(super) enum Seen {
@@ -36,47 +47,19 @@ pub(super) enum Seen {
     Rejected(ApplyRejection),
 }
 
-#[derive(Default)]
+/// The part of the retry table that is in memory.
 pub(super) struct RetryTable {
-    clients: BTreeMap<ClientId, Client>,
-    /// Clients by issue time. The first is the next to expire.
-    by_age: BTreeSet<(u64, ClientId)>,
-    /// Estimated size of the whole table, in bytes.
-    bytes: usize,
-    /// Clients with changed records, which must be staged again.
-    changed: BTreeSet<ClientId>,
+    /// How far the table's clock is behind replicated time, in milliseconds.
+    skipped_ms: u64,
+    /// When the sweep next visits a client, on the table's clock. [`NEVER`] if the table is empty.
+    next_due_ms: u64,
+    /// The two times above, as they are in the store.
+    staged: (u64, u64),
+    /// Client records that are not staged yet.
+    changed: BTreeMap<ClientId, Client>,
 }
 
-/// Estimated size of a client without outcomes, in memory and in the store, in bytes. Like [`Limits`], it must be the
-/// same on all replicas and must never change.
-const CLIENT_BYTES: usize = 256;
-/// Estimated size of an outcome without its record, in bytes.
-const OUTCOME_BYTES: usize = 64;
-
-#[derive(Default)]
-struct Client {
-    issued_at_ms: u64,
-    low_water: Sequence,
-    kept: BTreeMap<Sequence, Kept>,
-    /// The client has not changed after this index. Only slot moves read it, and it can differ between replicas.
-    changed_at: Index,
-}
-
-/// A stored outcome.
-struct Kept {
-    bytes: usize,
-    /// See [`Client::changed_at`].
-    changed_at: Index,
-}
-
-impl Client {
-    /// Returns the size of all outcomes below a sequence number, in bytes.
-    fn bytes_below(&self, sequence: Sequence) -> usize {
-        self.kept.range(..sequence).map(|(_, kept)| kept.bytes).sum()
-    }
-}
-
-/// Group and generation of the table's records.
+/// Group and generation of a state's records.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) group: GroupId,
@@ -84,339 +67,204 @@ pub(super) struct Place {
 }
 
 impl Place {
-    fn client(self, client: ClientId) -> Bytes {
-        state_key(self.group, self.generation, StateKind::Client, &client.0.to_be_bytes())
+    fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
+        state_key(self.group, self.generation, kind, own)
     }
 
-    fn outcome(self, client: ClientId, sequence: Sequence) -> Bytes {
-        let mut key = [0; 16];
-        key[..8].copy_from_slice(&client.0.to_be_bytes());
-        key[8..].copy_from_slice(&sequence.0.to_be_bytes());
-        state_key(self.group, self.generation, StateKind::Outcome, &key)
+    fn client(self, client: ClientId) -> Bytes {
+        self.key(StateKind::Client, &client.0.to_be_bytes())
+    }
+
+    fn outcome(self, client: ClientId, sequence: u64) -> Bytes {
+        self.key(
+            StateKind::Outcome,
+            [client.0, sequence].map(u64::to_be_bytes).as_flattened(),
+        )
+    }
+
+    /// Key of the table's times. It sorts before all clients.
+    fn times(self) -> Bytes {
+        self.key(StateKind::Client, &[])
     }
 }
 
 impl RetryTable {
-    /// Loads the table of a state whose last applied entry is at `changed_at`.
-    pub(super) fn load(reader: &impl Reader, place: Place, changed_at: Index) -> Result<Self, StorageError> {
-        let mut table = RetryTable::default();
-        let (start, end) = state_range(place.group, place.generation, StateKind::Client);
-        for record in reader.range(Space::State, &start, &end) {
-            let (key, value) = record?;
-            let client = ClientId(own_key(&key, start.len(), 8)?.get_u64());
-            let (issued_at_ms, low_water) = decode_client(value).map_err(|e| damaged("client", e))?;
-            table.by_age.insert((issued_at_ms, client));
-            table.clients.insert(
-                client,
-                Client {
-                    issued_at_ms,
-                    low_water,
-                    kept: BTreeMap::new(),
-                    changed_at,
-                },
-            );
-            table.bytes += CLIENT_BYTES;
-        }
-        let (start, end) = state_range(place.group, place.generation, StateKind::Outcome);
-        for record in reader.range(Space::State, &start, &end) {
-            let (key, outcomes) = record?;
-            let mut key = own_key(&key, start.len(), 16)?;
-            let (client, sequence) = (ClientId(key.get_u64()), Sequence(key.get_u64()));
-            let client = table
-                .clients
-                .get_mut(&client)
-                .ok_or_else(|| damaged("outcome", "its client is unknown"))?;
-            let bytes = OUTCOME_BYTES + outcomes.len();
-            client.kept.insert(sequence, Kept { bytes, changed_at });
-            table.bytes += bytes;
-        }
-        Ok(table)
-    }
-
-    /// Checks a request that is about to be applied at `now`.
-    pub(super) fn check(
-        &self,
-        reader: &impl Reader,
-        place: Place,
-        limits: &Limits,
-        key: &IdempotencyKey,
-        now: ReplicatedTime,
-    ) -> Result<Seen, StorageError> {
-        if is_expired(key.issued_at_ms, limits, now) {
-            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
-        }
-        if key.issued_at_ms > now.0.saturating_add(limits.spread_ms()) {
-            return Ok(Seen::Rejected(ApplyRejection::IssuedInTheFuture));
-        }
-        let Some(client) = self.known(key.client, limits, now) else {
-            return Ok(if self.clients.len() >= limits.clients {
-                Seen::Rejected(ApplyRejection::TooManyClients)
-            } else if self.bytes >= limits.retry_bytes {
-                Seen::Rejected(ApplyRejection::RetryTableFull)
-            } else {
-                Seen::New
-            });
-        };
-        if client.issued_at_ms != key.issued_at_ms {
-            return Ok(Seen::Rejected(ApplyRejection::IssueTimeChanged));
-        }
-        if key.sequence < client.low_water {
-            return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
-        }
-        if client.kept.contains_key(&key.sequence) {
-            return Ok(Seen::Before(read_outcome(reader, place, key.client, key.sequence)?));
-        }
-        // Recording this request will drop the outcomes below its low-water mark, so those outcomes do not count
-        // towards the limits.
-        let kept = if client.kept.len() < limits.outcomes_per_client {
-            client.kept.len()
-        } else {
-            client.kept.range(key.low_water..).count()
-        };
-        if kept >= limits.outcomes_per_client {
-            return Ok(Seen::Rejected(ApplyRejection::TooManyOutcomes));
-        }
-        let full = self.bytes - client.bytes_below(key.low_water) >= limits.retry_bytes;
-        Ok(if full {
-            Seen::Rejected(ApplyRejection::RetryTableFull)
-        } else {
-            Seen::New
+    pub(super) fn load(reader: &impl Reader, place: Place) -> Result<Self, StorageError> {
+        let decode = |record| decode_with(record, |decoder| Ok((decoder.varint()?, decoder.varint()?)));
+        let staged = reader.get(Space::State, &place.times())?.map(decode).transpose();
+        let staged = staged.map_err(|e| damaged("retry table", e))?.unwrap_or((0, NEVER));
+        Ok(Self {
+            skipped_ms: staged.0,
+            next_due_ms: staged.1,
+            staged,
+            changed: BTreeMap::new(),
         })
     }
 
-    /// Stores the outcomes of a request, in the entry at `index`. Drops the outcomes below its low-water mark.
-    pub(super) fn record(
-        &mut self,
-        store: &mut Store,
-        place: Place,
-        index: Index,
-        key: &IdempotencyKey,
-        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
-    ) {
-        let known = self.advance(store, place, index, key);
-        if key.sequence < known.low_water {
-            return;
+    /// Stages the changed client records and times.
+    pub(super) fn stage(&mut self, store: &mut Store, place: Place) {
+        while let Some((id, client)) = self.changed.pop_first() {
+            store.put(Space::State, place.client(id), client.encode());
         }
-        let mut record = BytesMut::with_capacity(outcomes.size_hint().0 * 8);
-        put_outcomes(&mut record, outcomes);
-        let bytes = OUTCOME_BYTES + record.len();
-        let replaced = known.kept.insert(
-            key.sequence,
-            Kept {
-                bytes,
-                changed_at: index,
-            },
-        );
-        self.bytes += bytes;
-        let stored_key = place.outcome(key.client, key.sequence);
-        match replaced {
-            // With `put_new`, an outcome that is dropped before its batch is written never reaches the disk. This
-            // applies to most outcomes.
-            None => store.put_new(Space::State, stored_key, record.freeze()),
-            Some(replaced) => {
-                self.bytes -= replaced.bytes;
-                store.put(Space::State, stored_key, record.freeze());
-            }
+        let times = (self.skipped_ms, self.next_due_ms);
+        if std::mem::replace(&mut self.staged, times) != times {
+            let record = encode_with(|buffer| {
+                put_varint(buffer, times.0);
+                put_varint(buffer, times.1);
+            });
+            store.put(Space::State, place.times(), record);
         }
     }
 
-    /// Adds the client of `key` if it is new, and raises its low-water mark to that of `key`.
-    fn advance(&mut self, store: &mut Store, place: Place, index: Index, key: &IdempotencyKey) -> &mut Client {
-        let bytes = &mut self.bytes;
-        let known = self.clients.entry(key.client).or_insert_with(|| {
-            *bytes += CLIENT_BYTES;
-            self.by_age.insert((0, key.client));
-            Client::default()
-        });
-        let mut drop_one = |sequence, freed: Kept| {
-            *bytes -= freed.bytes;
-            store.delete(Space::State, place.outcome(key.client, sequence));
-        };
-        if known.issued_at_ms != key.issued_at_ms {
-            // The client is new, or it has expired and was not swept yet. Drop its old outcomes.
-            self.by_age.remove(&(known.issued_at_ms, key.client));
-            self.by_age.insert((key.issued_at_ms, key.client));
-            let old = std::mem::replace(
-                known,
-                Client {
-                    issued_at_ms: key.issued_at_ms,
-                    ..Client::default()
-                },
-            );
-            old.kept
-                .into_iter()
-                .for_each(|(sequence, freed)| drop_one(sequence, freed));
-        }
-        known.low_water = known.low_water.max(key.low_water);
-        while let Some(first) = known.kept.first_entry().filter(|kept| *kept.key() < known.low_water) {
-            let (sequence, freed) = first.remove_entry();
-            drop_one(sequence, freed);
-        }
-        known.changed_at = index;
-        self.changed.insert(key.client);
-        known
+    /// Converts the replicated time of the current entry to the table's clock.
+    fn clock(&self, time: ReplicatedTime) -> u64 {
+        time.0.saturating_sub(self.skipped_ms)
     }
+}
 
-    /// Stages the records of all changed clients.
-    pub(super) fn stage_clients(&mut self, store: &mut Store, place: Place) {
-        while let Some(id) = self.changed.pop_first() {
-            let Some(client) = self.clients.get(&id) else { continue };
-            let mut record = BytesMut::with_capacity(20);
-            put_varint(&mut record, client.issued_at_ms);
-            put_varint(&mut record, client.low_water.0);
-            store.put(Space::State, place.client(id), record.freeze());
-        }
-    }
-
-    /// Returns the recorded outcome of a request. Clients use it when they have lost a response.
-    pub(super) fn look_up(
+impl StateMachine {
+    /// Checks a request at replicated time `now`.
+    pub(super) fn check_retry(
         &self,
-        reader: &impl Reader,
-        place: Place,
-        limits: &Limits,
+        store: &Store,
         key: &IdempotencyKey,
         now: ReplicatedTime,
     ) -> Result<Seen, StorageError> {
-        if is_expired(key.issued_at_ms, limits, now) {
+        if key.sequence.0 == u64::MAX {
+            return Ok(Seen::Rejected(ApplyRejection::SequenceTooHigh));
+        }
+        if key.low_water != Sequence::ZERO && self.is_old_id(key, now) {
             return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
         }
-        let Some(client) = self.known(key.client, limits, now) else {
+        self.find_retry(store, key)
+    }
+
+    /// Looks a request up, whatever the age of its id.
+    pub(super) fn find_retry(&self, store: &Store, key: &IdempotencyKey) -> Result<Seen, StorageError> {
+        let Some(client) = self.client(store, key.client)? else {
             return Ok(Seen::New);
         };
-        if key.sequence < client.low_water || client.issued_at_ms != key.issued_at_ms {
+        if key.sequence.0 < client.low_water {
             return Ok(Seen::Rejected(ApplyRejection::OutcomeExpired));
         }
-        if !client.kept.contains_key(&key.sequence) {
-            return Ok(Seen::New);
+        let recorded = self.recorded(store, key.client, &client, key.sequence.0)?;
+        Ok(recorded.map_or(Seen::New, Seen::Before))
+    }
+
+    /// Whether the group may have applied a request and forgotten it. A key without a mark promises that its request is
+    /// recent, but only a known client gets that trust.
+    pub(super) fn may_have_forgotten(&self, store: &Store, key: &IdempotencyKey) -> Result<bool, StorageError> {
+        Ok(self.is_old_id(key, self.applied.time)
+            && (key.low_water != Sequence::ZERO || self.client(store, key.client)?.is_none()))
+    }
+
+    /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
+    /// replicated time is ahead.
+    fn is_old_id(&self, key: &IdempotencyKey, now: ReplicatedTime) -> bool {
+        let age_ms = now.0.saturating_sub(key.issued_at_ms);
+        age_ms > self.limits.retry_window_ms() + self.limits.idle_client_ms() / 2
+    }
+
+    /// Stores the outcomes of a request that [`Self::check_retry`] has accepted. `is_new` is false if they replace
+    /// earlier outcomes of the request.
+    pub(super) fn record_retry(
+        &mut self,
+        store: &mut Store,
+        key: &IdempotencyKey,
+        now: ReplicatedTime,
+        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+        is_new: bool,
+    ) -> Result<(), StorageError> {
+        let (id, now_ms) = (key.client, self.retries.clock(now));
+        let mut client = self.client(store, id)?.unwrap_or_default();
+        let life_ms = self.limits.retry_window_ms() + self.limits.idle_client_ms();
+        client.forget_ms = client.forget_ms.max(now_ms.saturating_add(life_ms));
+        self.put_outcome(store, id, &mut client, key.sequence.0, outcomes, is_new);
+        self.raise_mark(store, id, &mut client, key.low_water.0);
+        client.since_trim += 1;
+        if client.since_trim >= TRIM_EVERY {
+            client.since_trim = 0;
+            self.trim(store, id, &mut client, 2 * TRIM_EVERY as usize)?;
         }
-        Ok(Seen::Before(read_outcome(reader, place, key.client, key.sequence)?))
+        self.keep_client(store, id, client, now_ms);
+        Ok(())
     }
 
-    /// Removes up to `most` records of expired clients.
-    pub(super) fn sweep(&mut self, store: &mut Store, place: Place, limits: &Limits, now: ReplicatedTime, most: usize) {
-        let mut left = most;
-        while left > 0 {
-            let Some(&(issued_at_ms, id)) = self.by_age.first() else {
-                return;
-            };
-            if !is_expired(issued_at_ms, limits, now) {
-                return;
-            }
-            let Some(client) = self.clients.get_mut(&id) else {
-                return;
-            };
-            while left > 0
-                && let Some((sequence, freed)) = client.kept.pop_first()
-            {
-                self.bytes -= freed.bytes;
-                store.delete(Space::State, place.outcome(id, sequence));
-                left -= 1;
-            }
-            if left > 0 {
-                store.delete(Space::State, place.client(id));
-                self.clients.remove(&id);
-                self.bytes -= CLIENT_BYTES;
-                self.by_age.pop_first();
-                left -= 1;
-            }
+    fn client(&self, store: &Store, id: ClientId) -> Result<Option<Client>, StorageError> {
+        if let Some(client) = self.retries.changed.get(&id) {
+            return Ok(Some(client.clone()));
         }
+        let record = store.get(Space::State, &self.place().client(id))?;
+        let client = record.map(|record| decode_with(record, Client::get)).transpose();
+        client.map_err(|e| damaged("client", e))
     }
 
-    /// Returns a client unless it has expired. An expired client counts as unknown, even if its records still exist.
-    fn known(&self, client: ClientId, limits: &Limits, now: ReplicatedTime) -> Option<&Client> {
-        self.clients
-            .get(&client)
-            .filter(|c| !is_expired(c.issued_at_ms, limits, now))
-    }
-}
-
-/// Whether a request's client id has expired. The table uses this same check to drop outcomes and to reject requests.
-fn is_expired(issued_at_ms: u64, limits: &Limits, now: ReplicatedTime) -> bool {
-    issued_at_ms.saturating_add(limits.retention_ms()) < now.0
-}
-
-fn own_key(key: &Bytes, prefix: usize, length: usize) -> Result<Bytes, StorageError> {
-    if key.len() == prefix + length {
-        Ok(key.slice(prefix..))
-    } else {
-        Err(damaged("retry table", "a key has the wrong length"))
-    }
-}
-
-fn read_outcome(
-    reader: &impl Reader,
-    place: Place,
-    client: ClientId,
-    sequence: Sequence,
-) -> Result<Recorded, StorageError> {
-    let record = reader.get(Space::State, &place.outcome(client, sequence))?;
-    let record = record.ok_or_else(|| damaged("outcome", "the record is missing"))?;
-    decode_with(record, get_outcomes).map_err(|e| damaged("outcome", e))
-}
-
-fn decode_client(record: Bytes) -> Result<(u64, Sequence), Malformed> {
-    let mut decoder = Decoder::new(record);
-    let client = (decoder.varint()?, Sequence(decoder.varint()?));
-    decoder.finish()?;
-    Ok(client)
-}
-
-const APPLIED: u8 = 0;
-const APPLIED_OVER_VALUE: u8 = 1;
-const FAILED_ABSENT: u8 = 2;
-const FAILED_AT_VERSION: u8 = 3;
-const INCREMENTED: u8 = 4;
-const NOT_A_COUNTER: u8 = 5;
-const OVERFLOW: u8 = 6;
-
-fn put_outcomes(buffer: &mut BytesMut, outcomes: impl Iterator<Item = (Slot, WriteOutcome)>) {
-    for (slot, outcome) in outcomes {
-        put_slot(buffer, slot);
-        match outcome {
-            WriteOutcome::Applied { version, existed } => {
-                buffer.put_u8(if existed { APPLIED_OVER_VALUE } else { APPLIED });
-                put_varint(buffer, version.0);
-            }
-            WriteOutcome::ConditionFailed { current: None } => buffer.put_u8(FAILED_ABSENT),
-            WriteOutcome::ConditionFailed { current: Some(version) } => {
-                buffer.put_u8(FAILED_AT_VERSION);
-                put_varint(buffer, version.0);
-            }
-            WriteOutcome::Incremented { version, value } => {
-                buffer.put_u8(INCREMENTED);
-                put_varint(buffer, version.0);
-                put_signed(buffer, value);
-            }
-            WriteOutcome::NotIncremented { overflow } => buffer.put_u8(if overflow { OVERFLOW } else { NOT_A_COUNTER }),
-            WriteOutcome::Stored { .. } | WriteOutcome::TooManySiblings => {
-                unreachable!("only leaderless groups have this outcome, and they have no retry table")
-            }
+    /// Reads the outcomes of a request.
+    fn recorded(
+        &self,
+        store: &Store,
+        id: ClientId,
+        client: &Client,
+        sequence: u64,
+    ) -> Result<Option<Recorded>, StorageError> {
+        if !client.stored.contains(&sequence) {
+            return Ok(None);
         }
+        let record = store.get(Space::State, &self.place().outcome(id, sequence))?;
+        let outcomes = |decoder: &mut Decoder| decoder.varint().and_then(|_index| get_outcomes(decoder));
+        let recorded = record.map(|record| decode_with(record, outcomes)).transpose();
+        recorded.map_err(|e| damaged("outcome", e))
     }
-}
 
-fn get_outcomes(decoder: &mut Decoder) -> Result<Recorded, Malformed> {
-    let mut outcomes = Vec::new();
-    while !decoder.is_empty() {
-        let slot = get_slot(decoder)?;
-        let outcome = match decoder.u8()? {
-            tag @ (APPLIED | APPLIED_OVER_VALUE) => WriteOutcome::Applied {
-                version: Version(decoder.varint()?),
-                existed: tag == APPLIED_OVER_VALUE,
-            },
-            FAILED_ABSENT => WriteOutcome::ConditionFailed { current: None },
-            FAILED_AT_VERSION => WriteOutcome::ConditionFailed {
-                current: Some(Version(decoder.varint()?)),
-            },
-            INCREMENTED => WriteOutcome::Incremented {
-                version: Version(decoder.varint()?),
-                value: decoder.signed()?,
-            },
-            NOT_A_COUNTER => WriteOutcome::NotIncremented { overflow: false },
-            OVERFLOW => WriteOutcome::NotIncremented { overflow: true },
-            other => return Err(Malformed::Tag(other)),
+    /// Stores the outcomes of a request, after the index of the current entry.
+    fn put_outcome(
+        &self,
+        store: &mut Store,
+        id: ClientId,
+        client: &mut Client,
+        sequence: u64,
+        outcomes: impl Iterator<Item = (Slot, WriteOutcome)>,
+        is_new: bool,
+    ) {
+        let (index, mut is_moving) = (self.next_index(), false);
+        let mut record = BytesMut::with_capacity(8 + outcomes.size_hint().0 * 8);
+        put_varint(&mut record, index.0);
+        let outcomes = outcomes.inspect(|(slot, _)| {
+            client.slots |= slot_bit(*slot);
+            is_moving |= self.is_leaving(*slot);
+        });
+        put_outcomes(&mut record, outcomes);
+        let end = sequence.saturating_add(1);
+        client.stored = match client.stored.is_empty() {
+            true => sequence..end,
+            false => client.stored.start.min(sequence)..client.stored.end.max(end),
         };
-        outcomes.push((slot, outcome));
+        // With `put_new`, a record that is deleted before its batch is written never reaches the disk.
+        let put = if is_new { Store::put_new } else { Store::put };
+        put(store, Space::State, self.place().outcome(id, sequence), record.freeze());
+        if is_moving && let Some(listed) = self.listed_key(index, Listed::Outcome(id, sequence)) {
+            put(store, Space::State, listed, Bytes::new());
+        }
     }
-    Ok(outcomes)
+
+    /// Raises the client's mark to `low_water`, unless it is higher already.
+    fn raise_mark(&self, store: &mut Store, id: ClientId, client: &mut Client, low_water: u64) {
+        if low_water <= client.low_water {
+            return;
+        }
+        client.low_water = low_water;
+        let index = self.next_index();
+        if client.raised_at != index {
+            self.unlist(store, client.raised_at, Listed::Mark(id));
+            if let Some(listed) = self.listed_key(index, Listed::Mark(id)) {
+                store.put_new(Space::State, listed, Bytes::new());
+            }
+            client.raised_at = index;
+        }
+    }
+
+    /// Index of the entry that is being applied.
+    pub(super) fn next_index(&self) -> Index {
+        self.applied.position.index.next()
+    }
 }

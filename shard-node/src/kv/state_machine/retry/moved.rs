@@ -1,57 +1,40 @@
 //! The retry table in slot moves.
 //!
-//! A slot takes its outcomes along. The low-water marks of all clients move too, because the destination must reject a
-//! late duplicate whose outcome the source has dropped. A mark is valid in all groups, so marks merge by their maximum.
+//! A slot takes its outcomes along. The low-water marks of its clients move too, because the destination must reject a
+//! late duplicate whose outcome the source has deleted. A mark is valid in all groups, so marks merge by their maximum.
 
-use super::{Place, Recorded, RetryTable, get_outcomes, put_outcomes, read_outcome};
+use super::record::{Recorded, get_outcomes, put_outcomes, slot_bit};
+use crate::kv::state_machine::StateMachine;
 use crate::storage::{StorageError, Store};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::BytesMut;
 use fulcrum_common::record::{
     Decoder, Malformed, decode_with, encode_with, get_option, put_bytes, put_option, put_varint,
 };
-use fulcrum_types::{ClientId, IdempotencyKey, Index, Sequence, SlotSet};
+use fulcrum_types::{ClientId, ReplicatedTime, SlotSet};
 
 /// A client's low-water mark, and optionally the outcomes of one of its requests in the moving slots.
 pub(in crate::kv::state_machine) struct MovedClient {
-    client: ClientId,
-    issued_at_ms: u64,
-    low_water: Sequence,
-    request: Option<(Sequence, Recorded)>,
-}
-
-/// A position in the retry table.
-#[derive(Clone, Copy, Default)]
-pub(in crate::kv::state_machine) struct RetryCursor {
-    pub(in crate::kv::state_machine) client: ClientId,
-    sequence: Sequence,
-}
-
-impl RetryCursor {
-    pub(in crate::kv::state_machine) fn encode(self) -> Bytes {
-        [self.client.0.to_be_bytes(), self.sequence.0.to_be_bytes()]
-            .concat()
-            .into()
-    }
-
-    /// Anything but an encoded cursor means the start of the table.
-    fn decode(mut bytes: &[u8]) -> Self {
-        match (bytes.try_get_u64(), bytes.try_get_u64()) {
-            (Ok(client), Ok(sequence)) => Self {
-                client: ClientId(client),
-                sequence: Sequence(sequence),
-            },
-            _ => Self::default(),
-        }
-    }
+    id: ClientId,
+    low_water: u64,
+    /// How much longer the source keeps the client, in milliseconds.
+    life_ms: u64,
+    /// The client's slot bits that include a moving slot.
+    slots: u64,
+    request: Option<(u64, Recorded)>,
 }
 
 impl MovedClient {
+    /// Returns the slot bits that [`StateMachine::export_client`] needs for a set of moving slots.
+    pub(in crate::kv::state_machine) fn slot_bits(moving: &SlotSet) -> u64 {
+        moving.iter().map(slot_bit).fold(0, |bits, bit| bits | bit)
+    }
+
     pub(in crate::kv::state_machine) fn put(&self, buffer: &mut BytesMut) {
-        for number in [self.client.0, self.issued_at_ms, self.low_water.0] {
+        for number in [self.id.0, self.low_water, self.life_ms, self.slots] {
             put_varint(buffer, number);
         }
         put_option(buffer, self.request.as_ref(), |buffer, (sequence, outcomes)| {
-            put_varint(buffer, sequence.0);
+            put_varint(buffer, *sequence);
             put_bytes(
                 buffer,
                 &encode_with(|buffer| put_outcomes(buffer, outcomes.iter().cloned())),
@@ -61,123 +44,79 @@ impl MovedClient {
 
     pub(in crate::kv::state_machine) fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
         Ok(Self {
-            client: ClientId(decoder.varint()?),
-            issued_at_ms: decoder.varint()?,
-            low_water: Sequence(decoder.varint()?),
+            id: ClientId(decoder.varint()?),
+            low_water: decoder.varint()?,
+            life_ms: decoder.varint()?,
+            slots: decoder.varint()?,
             request: get_option(decoder, |decoder| {
-                Ok((
-                    Sequence(decoder.varint()?),
-                    decode_with(decoder.bytes()?, get_outcomes)?,
-                ))
+                Ok((decoder.varint()?, decode_with(decoder.bytes()?, get_outcomes)?))
             })?,
         })
     }
 }
 
-impl RetryTable {
-    /// Lists what has changed after the index `after`, beginning at the cursor `start`. For each client, it lists the
-    /// sequence numbers of the changed outcomes, and then `None` for the low-water mark.
-    pub(in crate::kv::state_machine) fn changed_since(
-        &self,
-        after: Index,
-        start: &[u8],
-    ) -> impl Iterator<Item = (RetryCursor, Option<Sequence>)> {
-        let start = RetryCursor::decode(start);
-        let clients = self
-            .clients
-            .range(start.client..)
-            .filter(move |(_, known)| known.changed_at > after);
-        clients.flat_map(move |(&client, known)| {
-            let first = if client == start.client {
-                start.sequence
-            } else {
-                Sequence::ZERO
-            };
-            let changed = known
-                .kept
-                .range(first..)
-                .filter(move |(_, kept)| kept.changed_at > after);
-            let items = changed.map(|(sequence, _)| Some(*sequence)).chain([None]);
-            items.map(move |item| {
-                (
-                    RetryCursor {
-                        client,
-                        sequence: item.unwrap_or(Sequence(u64::MAX)),
-                    },
-                    item,
-                )
-            })
-        })
-    }
-
-    /// Reads an item of [`RetryTable::changed_since`]. Returns `None` for a request without outcomes in `moving`.
-    pub(in crate::kv::state_machine) fn export(
+impl StateMachine {
+    /// Reads a client's mark, and the outcomes of its request `sequence` if one is given. Returns `None` if they do not
+    /// concern the `moving` slots.
+    pub(in crate::kv::state_machine) fn export_client(
         &self,
         store: &Store,
-        place: Place,
-        client: ClientId,
-        sequence: Option<Sequence>,
+        id: ClientId,
+        sequence: Option<u64>,
         moving: &SlotSet,
+        slot_bits: u64,
     ) -> Result<Option<MovedClient>, StorageError> {
+        let Some(client) = self.client(store, id)?.filter(|client| client.slots & slot_bits != 0) else {
+            return Ok(None);
+        };
         let mut request = None;
-        if let Some(sequence) = sequence {
-            let mut outcomes = read_outcome(store, place, client, sequence)?;
+        if let Some(sequence) = sequence.filter(|sequence| *sequence >= client.low_water) {
+            let mut outcomes = self.recorded(store, id, &client, sequence)?.unwrap_or_default();
             outcomes.retain(|(slot, _)| moving.contains(*slot));
             if outcomes.is_empty() {
                 return Ok(None);
             }
             request = Some((sequence, outcomes));
+        } else if client.low_water == 0 {
+            return Ok(None);
         }
-        Ok(self.clients.get(&client).map(|known| MovedClient {
-            client,
-            issued_at_ms: known.issued_at_ms,
-            low_water: known.low_water,
+        Ok(Some(MovedClient {
+            id,
+            low_water: client.low_water,
+            life_ms: client.forget_ms.saturating_sub(self.retries.clock(self.applied.time)),
+            slots: client.slots & slot_bits,
             request,
         }))
     }
 
-    /// Merges a client's mark and outcomes into the table. Ignores outcomes of slots outside `moving`. The limits of the
-    /// table do not apply, because a dropped outcome would let a retry run twice.
-    pub(in crate::kv::state_machine) fn import(
+    /// Merges a client's mark and outcomes into the table. Ignores outcomes of slots outside `moving`.
+    pub(in crate::kv::state_machine) fn import_client(
         &mut self,
         store: &mut Store,
-        place: Place,
-        index: Index,
+        now: ReplicatedTime,
         moved: MovedClient,
         moving: &SlotSet,
     ) -> Result<(), StorageError> {
-        let MovedClient {
-            client,
-            issued_at_ms,
-            low_water,
-            request,
-        } = moved;
-        if self
-            .clients
-            .get(&client)
-            .is_some_and(|known| known.issued_at_ms > issued_at_ms)
-        {
-            return Ok(());
-        }
-        let (sequence, mut arrived) = request.unwrap_or_default();
-        let key = IdempotencyKey {
-            client,
-            sequence,
-            issued_at_ms,
-            low_water,
-        };
-        let is_kept = self.advance(store, place, index, &key).kept.contains_key(&sequence);
+        let (id, now_ms) = (moved.id, self.retries.clock(now));
+        let mut client = self.client(store, id)?.unwrap_or_default();
+        client.forget_ms = client.forget_ms.max(now_ms.saturating_add(moved.life_ms));
+        client.slots |= moved.slots;
+        self.raise_mark(store, id, &mut client, moved.low_water);
+        let (sequence, mut arrived) = moved.request.unwrap_or_default();
         arrived.retain(|(slot, _)| moving.contains(*slot));
-        if arrived.is_empty() {
-            return Ok(());
+        if !arrived.is_empty() && (client.low_water..u64::MAX).contains(&sequence) {
+            let known = self.recorded(store, id, &client, sequence)?;
+            let (is_new, replaced) = (
+                known.is_none(),
+                arrived.iter().map(|(slot, _)| *slot).collect::<SlotSet>(),
+            );
+            let kept = known
+                .into_iter()
+                .flatten()
+                .filter(|(slot, _)| !replaced.contains(*slot));
+            self.put_outcome(store, id, &mut client, sequence, kept.chain(arrived), is_new);
         }
-        let mut merged = match is_kept {
-            true => read_outcome(store, place, client, sequence)?,
-            false => Recorded::new(),
-        };
-        let replaced: SlotSet = arrived.iter().map(|(slot, _)| *slot).collect();
-        merged.retain(|(slot, _)| !replaced.contains(*slot));
-        self.record(store, place, index, &key, merged.into_iter().chain(arrived));
+        self.keep_client(store, id, client, now_ms);
         Ok(())
     }
 }

@@ -91,13 +91,13 @@ fn rejected_and_blocked_writes_do_not_affect_others() {
         1,
         &[
             single(locked, put("locked", "1")),
-            single(request(2, 5, 1), put("a", "1")),
+            single(request(u64::MAX, 1, 1), put("a", "1")),
             single(request(7, 1, 1), put("b", "1")),
             single(None, put("c", "1")),
         ],
     );
     assert_eq!(results[0], Err(RequestError::Locked { by: id(1) }));
-    assert!(matches!(&results[1], Err(RequestError::Invalid { reason }) if reason.contains("another issue time")));
+    assert!(matches!(&results[1], Err(RequestError::Invalid { reason }) if reason.contains("sequence number")));
     assert!(matches!(&results[2], Err(RequestError::Invalid { reason }) if reason.contains("a batch")));
     assert_eq!(results[3], written(3, false));
     for key in ["locked", "a", "b"] {
@@ -119,7 +119,7 @@ fn only_coalesced_writes_with_an_effect_are_reported() {
             single(request(1, 1, 1), put("a", "2")),
             single(None, put_if("c", "2", Condition::Exists)),
             single(None, put("late", "2")),
-            single(request(3, 9, 1), put("d", "2")),
+            single(request(u64::MAX, 1, 1), put("d", "2")),
         ]),
     );
     assert_eq!(reported, ["b=2@3", "late expired@2", "late=2@3"]);
@@ -164,10 +164,7 @@ fn alone(outcome: ApplyOutcome) -> Result<WriteOutcome, RequestError> {
 #[test]
 fn coalesced_writes_have_the_same_results_as_separate_ones() {
     const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "locked"];
-    let limits = || Limits {
-        outcomes_per_client: 6,
-        ..Limits::default()
-    };
+    let limits = Limits::default;
     let mut random = Random::new(7);
     let (mut refused, mut repeated) = (0, 0);
     for _ in 0..50 {

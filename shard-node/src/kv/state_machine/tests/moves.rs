@@ -34,11 +34,6 @@ impl Bench {
         }
     }
 
-    fn restart(&mut self) {
-        let (generation, limits) = (self.machine.generation, self.machine.limits.clone());
-        self.machine = StateMachine::open(&self.store, GROUP, generation, limits, 10_000).unwrap();
-    }
-
     fn end_and_purge(&mut self, owned: SlotSet) {
         let mut state = self.step(MoveStep::End { owned });
         while state == MoveState::Purging {
@@ -52,6 +47,7 @@ struct Move {
     source: Bench,
     destination: Bench,
     keys_after: Version,
+    markers_after: Index,
 }
 
 impl Move {
@@ -71,6 +67,7 @@ impl Move {
             source,
             destination,
             keys_after: Version(0),
+            markers_after: Index::ZERO,
         };
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
@@ -107,14 +104,14 @@ impl Move {
             let page = self.pull(&Pull::Changes {
                 slots: moving(),
                 keys_after: self.keys_after,
-                markers_after: Index::ZERO,
+                markers_after: self.markers_after,
                 resume,
             });
             next = page.next.clone();
             assert!(self.import(page.clone(), None));
             pages.push(page);
         }
-        self.keys_after = pages[0].settled;
+        (self.keys_after, self.markers_after) = (pages[0].settled, pages[0].read_at.index);
         pages
     }
 
@@ -296,6 +293,37 @@ fn restored_versions_survive_restarts_and_moves_and_stay_near_the_time() {
     // A second restore, 10 ms later, must start above both.
     let versions = [floor.0, restored, moved, Version::bound_at(NOW + 10).0];
     assert!(versions.is_sorted_by(|lower, higher| lower < higher), "{versions:?}");
+}
+
+#[test]
+fn a_later_pass_reads_only_the_outcomes_and_marks_that_changed() {
+    let key = retries::plain;
+    let mut source = Bench::new(short_retention(100));
+    for client in 1..=200 {
+        source.write(NOW, key(client, 1), increment(if client <= 100 { "a" } else { "x" }, 1));
+    }
+    let mut run = Move::begin(source);
+    run.catch_up();
+    assert_eq!(run.destination.count(StateKind::Outcome), 100);
+    run.source.write(NOW, key(201, 1), increment("a", 1));
+    assert_eq!(run.catch_up().len(), 2, "one key and one outcome have changed");
+    // The source deletes this outcome before any pass has read it.
+    run.source.write(NOW, key(202, 1), increment("a", 1));
+    while run.source.count(StateKind::Outcome) > 0 {
+        run.source.apply(NOW + 100, Payload::Noop).unwrap();
+    }
+    run.source.write(NOW + 100, key(203, 1), increment("a", 1));
+    run.switch();
+    for client in (1..=100).chain(201..=203) {
+        let retry = run.destination.write(NOW + 100, key(client, 1), increment("a", 1));
+        assert_eq!(matches!(retry, ApplyOutcome::Repeated(_)), client == 203, "{retry:?}");
+    }
+    assert_eq!(run.destination.get("a").unwrap().0, "103");
+    assert_eq!(
+        run.destination.clients(),
+        103,
+        "clients of other slots must stay behind"
+    );
 }
 
 #[test]

@@ -16,6 +16,6 @@ pub(super) fn id_key(id: TransactionId) -> [u8; ID_BYTES] {
 }
 
 /// Decodes the output of [`id_key`].
-pub(super) fn id_from_key(decoder: &mut Decoder) -> Result<TransactionId, Malformed> {
+pub(in crate::kv::state_machine) fn id_from_key(decoder: &mut Decoder) -> Result<TransactionId, Malformed> {
     Ok(TransactionId::new(decoder.u64()?, decoder.u64()?, decoder.u64()?))
 }

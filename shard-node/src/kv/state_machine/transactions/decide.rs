@@ -69,6 +69,7 @@ impl StateMachine {
             let Some(mut committed) = self.transactions.unresolved.remove(id) else {
                 continue;
             };
+            self.index_open(store, *id, false);
             committed.unresolved = false;
             self.put_transaction(store, *id, TransactionRecord::Committed(committed.clone()).encode());
             self.keep_decided(store, *id, &committed);
@@ -85,6 +86,7 @@ impl StateMachine {
             return self.drop_transaction(store, id);
         }
         if committed.unresolved {
+            self.index_open(store, id, true);
             self.transactions.unresolved.insert(id, committed);
             self.transactions.events.push(TransactionEvent::Unresolved(id));
         } else {

@@ -6,15 +6,14 @@
 //! it can be a participant of the same transaction.
 
 use super::Moment;
-use super::codec::{id_from_key, id_key};
+use super::codec::id_key;
 use super::record::{Committed, TransactionRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
-use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{Bytes, BytesMut};
 use fulcrum_common::record::transaction::{get_id, put_id};
 use fulcrum_common::record::{Decoder, Malformed, put_bytes};
-use fulcrum_types::{Index, SlotSet, TransactionId};
-use std::collections::BTreeMap;
+use fulcrum_types::{SlotSet, TransactionId};
 
 /// How a transaction ended in a group. The record is never `Prepared`.
 pub(in crate::kv::state_machine) struct Marker {
@@ -22,21 +21,9 @@ pub(in crate::kv::state_machine) struct Marker {
     record: TransactionRecord,
 }
 
-/// The index at which each record last changed, while the group is the source of a move. It exists only in memory.
-pub(super) struct MarkerLog {
-    /// The log lacks the changes up to this index.
-    since: Index,
-    pub(super) changed: BTreeMap<TransactionId, Index>,
-}
-
 impl Marker {
     fn of(id: TransactionId, record: TransactionRecord) -> Option<Self> {
         (!matches!(record, TransactionRecord::Prepared(_))).then_some(Self { id, record })
-    }
-
-    /// The `start` with which [`StateMachine::markers_since`] continues at this marker.
-    pub(in crate::kv::state_machine) fn cursor(&self) -> Bytes {
-        Bytes::copy_from_slice(&id_key(self.id))
     }
 
     pub(in crate::kv::state_machine) fn put(&self, buffer: &mut BytesMut) {
@@ -110,45 +97,18 @@ impl StateMachine {
         keys.any(|key| slots.contains(self.slot_of(key)))
     }
 
-    /// Starts or stops the marker log. A new log holds the changes after `index`.
-    pub(in crate::kv::state_machine) fn log_markers(&mut self, is_source: bool, index: Index) {
-        let new = || MarkerLog {
-            since: index,
-            changed: BTreeMap::new(),
+    /// Reads the group's own marker of a transaction, or its imported one.
+    pub(in crate::kv::state_machine) fn export_marker(
+        &self,
+        store: &Store,
+        id: TransactionId,
+        is_own: bool,
+    ) -> Result<Option<Marker>, StorageError> {
+        let record = match is_own {
+            true => self.transaction(store, id)?,
+            false => self.imported(store, id)?,
         };
-        let log = self.transactions.marker_log.take();
-        self.transactions.marker_log = is_source.then(|| log.unwrap_or_else(new));
-    }
-
-    /// Returns the group's own markers or its imported ones, in the order of their ids, beginning at `start`. Omits
-    /// markers that are known not to have changed after the index `after`.
-    pub(in crate::kv::state_machine) fn markers_since<'a>(
-        &'a self,
-        store: &'a Store,
-        own: bool,
-        after: Index,
-        start: &[u8],
-    ) -> Box<dyn Iterator<Item = Result<Marker, StorageError>> + 'a> {
-        match self.transactions.marker_log.as_ref().filter(|log| log.since <= after) {
-            // A source imports nothing.
-            Some(_) if !own => Box::new(std::iter::empty()),
-            Some(log) => {
-                let first = id_from_key(&mut Decoder::new(Bytes::copy_from_slice(start))).unwrap_or_default();
-                let changed = log.changed.range(first..).filter(move |(_, index)| **index > after);
-                let read = move |id| Ok(self.transaction(store, id)?.and_then(|record| Marker::of(id, record)));
-                Box::new(changed.filter_map(move |(id, _)| read(*id).transpose()))
-            }
-            None => {
-                let kind = if own {
-                    StateKind::Transaction
-                } else {
-                    StateKind::ImportedMarker
-                };
-                let (_, end) = state_range(self.group, self.generation, kind);
-                let all = store.range(Space::State, &state_key(self.group, self.generation, kind, start), &end);
-                Box::new(all.filter_map(|record| record.and_then(decode_marker).transpose()))
-            }
-        }
+        Ok(record.and_then(|record| Marker::of(id, record)))
     }
 
     pub(in crate::kv::state_machine) fn import_marker(
@@ -194,10 +154,4 @@ impl StateMachine {
         }
         Ok(())
     }
-}
-
-fn decode_marker((key, value): (Bytes, Bytes)) -> Result<Option<Marker>, StorageError> {
-    let wrong = |e| damaged("transaction", e);
-    let id = id_from_key(&mut Decoder::new(key.slice(STATE_PREFIX..))).map_err(wrong)?;
-    Ok(Marker::of(id, TransactionRecord::decode(value).map_err(wrong)?))
 }

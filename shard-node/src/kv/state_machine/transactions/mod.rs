@@ -39,9 +39,11 @@ pub use prepare::LockKeys;
 pub use record::{Committed, Prepared};
 pub use table::TransactionEvent;
 
+pub(super) use codec::id_from_key;
 pub(super) use markers::Marker;
 pub(super) use table::Table;
 
+use super::moves::Listed;
 use super::{ApplyOutcome, StateMachine, damaged};
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
@@ -126,17 +128,32 @@ impl StateMachine {
     }
 
     fn put_transaction(&mut self, store: &mut Store, id: TransactionId, record: Bytes) {
-        if let Some(log) = &mut self.transactions.marker_log {
-            log.changed.insert(id, self.applied.position.index.next());
+        if let Some(listed) = self.listed_key(self.next_index(), Listed::Transaction(id)) {
+            store.put(Space::State, listed, Bytes::new());
         }
         store.put(Space::State, self.transaction_key(id), record);
     }
 
     fn drop_transaction(&mut self, store: &mut Store, id: TransactionId) {
-        if let Some(log) = &mut self.transactions.marker_log {
-            log.changed.remove(&id);
-        }
         store.delete(Space::State, self.transaction_key(id));
+    }
+
+    /// Updates the index of open transactions. Call it before a transaction enters the table, with `opens` set, and
+    /// after it has left the table.
+    fn index_open(&self, store: &mut Store, id: TransactionId, opens: bool) {
+        if self.transactions.prepared.contains_key(&id) || self.transactions.unresolved.contains_key(&id) {
+            return;
+        }
+        let key = state_key(
+            self.group,
+            self.generation,
+            StateKind::OpenTransaction,
+            &codec::id_key(id),
+        );
+        match opens {
+            true => store.put_new(Space::State, key, Bytes::new()),
+            false => store.delete(Space::State, key),
+        }
     }
 
     /// Returns what this group knows about a transaction, as of the applied position. Returns `None` if this group

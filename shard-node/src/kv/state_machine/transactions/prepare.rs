@@ -240,6 +240,7 @@ impl StateMachine {
         if let TransactionRecord::Prepared(prepared) =
             TransactionRecord::decode(encoded).map_err(|e| crate::kv::state_machine::damaged("transaction", e))?
         {
+            self.index_open(store, request.id, true);
             self.transactions.hold(request.id, Arc::new(prepared));
         }
         if self.bugs.has(Bug::ReleaseReadLocksEarly) {

@@ -117,6 +117,7 @@ impl StateMachine {
         };
         self.settle_intents(store, moment, id, &prepared, committed)?;
         self.transactions.release(id);
+        self.index_open(store, id, false);
         self.transactions
             .events
             .push(TransactionEvent::Released { id, committed });

@@ -1,9 +1,9 @@
 //! Removes old transaction records. Their age is measured in the group's replicated time. Each log entry removes a
 //! bounded number of records.
 
+use super::Moment;
 use super::codec::{ID_BYTES, id_from_key, id_key};
 use super::record::{Committed, TransactionRecord};
-use super::{Age, Moment};
 use crate::kv::state_machine::due::{Due, due};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Space, StateKind, StorageError, Store, state_key};
@@ -38,12 +38,10 @@ impl StateMachine {
 
     /// Keeps the record of a fully resolved commit, to answer clients that ask for the outcome.
     pub(super) fn keep_decided(&mut self, store: &mut Store, id: TransactionId, committed: &Committed) {
-        self.transactions.decided.insert((committed.at_ms, id));
         self.schedule_transaction(store, self.outlived_at(id, committed.at_ms), id);
     }
 
-    /// Returns when the record of a resolved commit expires, in milliseconds. The record is removed earlier if the
-    /// number of records exceeds `Limits::decided`.
+    /// Returns when the record of a resolved commit expires, in milliseconds.
     pub(super) fn outlived_at(&self, id: TransactionId, decided_at_ms: u64) -> u64 {
         let retained = decided_at_ms
             .saturating_add(self.limits.retention_ms())
@@ -61,7 +59,6 @@ impl StateMachine {
         if self.transactions.next_due_ms <= moment.time.0 {
             self.sweep_due_transactions(store, moment.time, most)?;
         }
-        self.drop_surplus(store, moment.time, most);
         Ok(())
     }
 
@@ -92,31 +89,9 @@ impl StateMachine {
             Some(
                 TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_),
             ) => self.drop_transaction(store, id),
-            Some(TransactionRecord::Committed(committed)) if !committed.unresolved => {
-                self.transactions.decided.remove(&(committed.at_ms, id));
-                self.drop_transaction(store, id);
-            }
+            Some(TransactionRecord::Committed(committed)) if !committed.unresolved => self.drop_transaction(store, id),
             Some(TransactionRecord::Prepared(_) | TransactionRecord::Committed(_)) | None => {}
         }
         Ok(())
-    }
-
-    /// Removes the records of the oldest fully resolved commits while their number exceeds `Limits::decided`. Only
-    /// records of transactions older than the maximum transaction age are removed.
-    fn drop_surplus(&mut self, store: &mut Store, now: ReplicatedTime, most: usize) {
-        for _ in 0..most {
-            if self.transactions.decided.len() <= self.limits.decided {
-                return;
-            }
-            let Some(&(at_ms, id)) = self.transactions.decided.first() else {
-                return;
-            };
-            if self.age(id, now) != Age::Past {
-                return;
-            }
-            self.transactions.decided.pop_first();
-            store.delete(Space::State, self.due_key(self.outlived_at(id, at_ms), id));
-            self.drop_transaction(store, id);
-        }
     }
 }

@@ -1,8 +1,7 @@
-//! In-memory index of a group's transactions. It is rebuilt from the records when a state is opened.
+//! The open transactions of a group, in memory. Opening a state reads their records, and no others.
 
 use super::codec::id_from_key;
 use super::locks::{Locks, Mode};
-use super::markers::MarkerLog;
 use super::record::{Committed, Prepared, TransactionRecord};
 use crate::kv::state_machine::damaged;
 use crate::kv::state_machine::due::first_due;
@@ -12,7 +11,7 @@ use crate::storage::{Reader, Space, StateKind, StorageError, state_range};
 use bytes::Bytes;
 use fulcrum_common::record::Decoder;
 use fulcrum_types::{AbortCause, TransactionId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Effect of an applied entry on a transaction. The primary uses it to wake waiting requests and to update metrics.
@@ -45,12 +44,9 @@ pub enum TransactionEvent {
 pub(in crate::kv::state_machine) struct Table {
     pub(super) prepared: BTreeMap<TransactionId, Arc<Prepared>>,
     pub(super) unresolved: BTreeMap<TransactionId, Committed>,
-    /// Fully resolved commits by time of the decision. The first is the next to be removed.
-    pub(super) decided: BTreeSet<(u64, TransactionId)>,
     pub(in crate::kv::state_machine) locks: Locks,
     /// No transaction record is due for removal before this replicated time.
     pub(super) next_due_ms: u64,
-    pub(super) marker_log: Option<MarkerLog>,
     pub(super) events: Vec<TransactionEvent>,
     /// The values that each commit wrote, kept for a planted bug that writes them again.
     pub(super) written: BTreeMap<TransactionId, Vec<(Bytes, ValueRecord)>>,
@@ -62,20 +58,16 @@ impl Table {
             next_due_ms: first_due(reader, place, StateKind::TransactionDue)?,
             ..Table::default()
         };
-        let (start, end) = state_range(place.group, place.generation, StateKind::Transaction);
+        let (start, end) = state_range(place.group, place.generation, StateKind::OpenTransaction);
         for record in reader.range(Space::State, &start, &end) {
-            let (key, value) = record?;
-            let wrong = |e| damaged("transaction", e);
-            let id = id_from_key(&mut Decoder::new(key.slice(start.len()..))).map_err(wrong)?;
-            match TransactionRecord::decode(value).map_err(wrong)? {
-                TransactionRecord::Prepared(prepared) => table.hold(id, Arc::new(prepared)),
-                TransactionRecord::Committed(committed) if committed.unresolved => {
+            let mut key = Decoder::new(record?.0.slice(start.len()..));
+            let id = id_from_key(&mut key).map_err(|e| damaged("open transaction", e))?;
+            match super::find(reader, place.group, place.generation, id)? {
+                Some(TransactionRecord::Prepared(prepared)) => table.hold(id, Arc::new(prepared)),
+                Some(TransactionRecord::Committed(committed)) if committed.unresolved => {
                     table.unresolved.insert(id, committed);
                 }
-                TransactionRecord::Committed(committed) => {
-                    table.decided.insert((committed.at_ms, id));
-                }
-                TransactionRecord::Refused(_) | TransactionRecord::Resolved { .. } | TransactionRecord::Aborted(_) => {}
+                _ => return Err(damaged("open transaction", "its record is missing or closed")),
             }
         }
         Ok(table)

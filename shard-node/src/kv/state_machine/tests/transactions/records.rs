@@ -79,29 +79,19 @@ fn a_commit_record_is_kept_until_all_participants_have_resolved_it() {
 }
 
 #[test]
-fn surplus_commit_records_are_removed_after_the_maximum_age() {
-    let limits = Limits {
-        decided: 3,
-        ..Limits::default()
-    };
-    let mut bench = Bench::new(limits);
-    for n in 0..10 {
-        bench.transact(T + n, id(n), part().put("a", "1"));
-    }
-    assert_eq!(bench.count(StateKind::Transaction), 10);
-    bench.apply(T + MAX_AGE + 5, Payload::Noop).unwrap();
-    assert_eq!(
-        bench.count(StateKind::Transaction),
-        5,
-        "five transactions are past the maximum age"
-    );
-    bench.apply(T + MAX_AGE + 100, Payload::Noop).unwrap();
-    assert_eq!(bench.count(StateKind::Transaction), 3);
-    assert_eq!(bench.count(StateKind::TransactionDue), 3);
-    assert!(matches!(
-        bench.transact(T + MAX_AGE + 100, id(9), part().put("a", "1")),
-        ApplyOutcome::Transaction(_)
-    ));
+fn opening_a_state_reads_only_the_open_transactions() {
+    let mut bench = Bench::new(Limits::default());
+    bench.transact(T, id(1), part().put("a", "1"));
+    bench.prepare_home(id(2), part().put("b", "1"));
+    bench.prepare_home(id(3), part().put("c", "1"));
+    bench.command(T, Command::Forget(vec![id(3)]));
+    bench.prepare(id(4), part().put("d", "1"));
+    bench.prepare(id(5), part().put("e", "1"));
+    bench.commit(id(5));
+    assert_eq!(bench.count(StateKind::OpenTransaction), 2);
+    bench.restart();
+    assert!(bench.machine.unresolved().map(|(id, _)| id).eq([id(2)]));
+    assert!(bench.machine.prepared().map(|(id, _)| id).eq([id(4)]));
 }
 
 #[test]
@@ -184,7 +174,6 @@ fn restarts_and_repeated_commands_change_nothing() {
             tombstones: Duration::from_millis(100),
             retention: Duration::from_millis(90),
             max_transaction_age: Duration::from_millis(40),
-            decided: 4,
             prepared: 5,
             ..Limits::default()
         };

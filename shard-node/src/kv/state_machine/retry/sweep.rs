@@ -1,0 +1,132 @@
+//! Deletes old outcomes and idle clients. Each entry deletes a bounded number of records, the same on every replica.
+//!
+//! The sweep visits a client with outcomes once per retention period. Each visit raises the mark above the sequence
+//! numbers that the previous visit saw. An outcome therefore stays for one to two periods, and needs no index entry of
+//! its own.
+
+use super::record::Client;
+use crate::kv::state_machine::due::{Due, NEVER, due};
+use crate::kv::state_machine::moves::Listed;
+use crate::kv::state_machine::{StateMachine, damaged, millis};
+use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store};
+use bytes::Bytes;
+use fulcrum_common::record::{Decoder, decode_with};
+use fulcrum_types::{ClientId, Index, ReplicatedTime};
+
+impl StateMachine {
+    /// Advances the table's clock to an entry with replicated time `time`. Call it before the entry is executed.
+    pub(in crate::kv::state_machine) fn advance_retry_clock(&mut self, time: ReplicatedTime) {
+        if self.retries.next_due_ms != NEVER {
+            let passed_ms = time.0.saturating_sub(self.applied.time.0);
+            self.retries.skipped_ms += passed_ms.saturating_sub(millis(self.limits.retry_clock_step));
+        }
+    }
+
+    /// Keeps a changed client record, and schedules a visit if the client needs an earlier one.
+    pub(super) fn keep_client(&mut self, store: &mut Store, id: ClientId, mut client: Client, now_ms: u64) {
+        let due_ms = match client.next_low_water {
+            None if !client.stored.is_empty() => {
+                client.next_low_water = Some(client.stored.end);
+                Some(now_ms.saturating_add(self.limits.retry_window_ms()))
+            }
+            None if client.due_ms == 0 => Some(client.forget_ms),
+            _ => None,
+        };
+        if let Some(due_ms) = due_ms {
+            client.due_ms = due_ms.clamp(1, NEVER - 1);
+            let own = [client.due_ms, id.0].map(u64::to_be_bytes);
+            let key = self.place().key(StateKind::ClientDue, own.as_flattened());
+            store.put(Space::State, key, Bytes::new());
+            self.retries.next_due_ms = self.retries.next_due_ms.min(client.due_ms);
+        }
+        self.retries.changed.insert(id, client);
+    }
+
+    /// Visits the clients that are due. Each visit and each deleted outcome counts towards `most`.
+    pub(in crate::kv::state_machine) fn sweep_retries(
+        &mut self,
+        store: &mut Store,
+        time: ReplicatedTime,
+        most: usize,
+    ) -> Result<(), StorageError> {
+        let (from_ms, now_ms) = (self.retries.next_due_ms, self.retries.clock(time));
+        if from_ms > now_ms {
+            return Ok(());
+        }
+        let now = ReplicatedTime(now_ms);
+        let Due { entries, next_ms } = due(store, self.place(), StateKind::ClientDue, from_ms, now, most)?;
+        self.retries.next_due_ms = next_ms;
+        let mut left = most;
+        for entry in entries {
+            let id = decode_with(entry.own, Decoder::u64).map_err(|e| damaged("client expiry index", e))?;
+            if left == 0 || !self.visit(store, ClientId(id), entry.at_ms, now_ms, &mut left)? {
+                self.retries.next_due_ms = self.retries.next_due_ms.min(entry.at_ms);
+                break;
+            }
+            store.delete(Space::State, entry.index_key);
+        }
+        Ok(())
+    }
+
+    /// Handles the index entry of a client. Returns false if the next log entry must continue the visit.
+    fn visit(
+        &mut self,
+        store: &mut Store,
+        id: ClientId,
+        due_ms: u64,
+        now_ms: u64,
+        left: &mut usize,
+    ) -> Result<bool, StorageError> {
+        *left -= 1;
+        // An idle client that writes again leaves an obsolete index entry.
+        let Some(mut client) = self.client(store, id)?.filter(|client| client.due_ms == due_ms) else {
+            return Ok(true);
+        };
+        let low_water = client.next_low_water.unwrap_or(0);
+        self.raise_mark(store, id, &mut client, low_water);
+        *left -= self.trim(store, id, &mut client, *left)?;
+        if !client.stored.is_empty() && client.stored.start < low_water {
+            self.retries.changed.insert(id, client);
+            return Ok(false);
+        }
+        if client.stored.is_empty() && client.forget_ms <= now_ms {
+            self.unlist(store, client.raised_at, Listed::Mark(id));
+            self.retries.changed.remove(&id);
+            store.delete(Space::State, self.place().client(id));
+            return Ok(true);
+        }
+        (client.next_low_water, client.due_ms) = (None, 0);
+        self.keep_client(store, id, client, now_ms);
+        Ok(true)
+    }
+
+    /// Deletes up to `most` outcomes below the client's mark. Returns their number.
+    pub(super) fn trim(
+        &self,
+        store: &mut Store,
+        id: ClientId,
+        client: &mut Client,
+        most: usize,
+    ) -> Result<usize, StorageError> {
+        let end = client.low_water.min(client.stored.end);
+        if client.stored.start >= end {
+            return Ok(0);
+        }
+        let [first, last] = [client.stored.start, end].map(|sequence| self.place().outcome(id, sequence));
+        let records = store.range(Space::State, &first, &last).take(most);
+        let records = records.collect::<Result<Vec<_>, _>>()?;
+        let deleted = records.len();
+        for (key, value) in records {
+            let wrong = |e| damaged("outcome", e);
+            let sequence = decode_with(key.slice(STATE_PREFIX + 8..), Decoder::u64).map_err(wrong)?;
+            let index = Index(Decoder::new(value).varint().map_err(wrong)?);
+            self.unlist(store, index, Listed::Outcome(id, sequence));
+            store.delete(Space::State, key);
+            client.stored.start = sequence + 1;
+        }
+        if deleted < most {
+            client.stored.start = end;
+        }
+        Ok(deleted)
+    }
+}

@@ -1,0 +1,213 @@
+//! The retry table.
+
+use super::*;
+use std::collections::BTreeMap;
+
+const EXPIRED: ApplyOutcome = ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired);
+const HOUR: u64 = 3_600_000;
+
+/// The key of a program that never renews its id and sends no low-water mark.
+pub(super) fn plain(client: u64, sequence: u64) -> Option<IdempotencyKey> {
+    let client = ClientId(client);
+    request(sequence, 1, 0).map(|key| IdempotencyKey { client, ..key })
+}
+
+impl Bench {
+    /// Number of client records. One more record of that kind holds the table's times.
+    pub(super) fn clients(&self) -> usize {
+        self.count(StateKind::Client) - 1
+    }
+
+    fn add(&mut self, time: u64, key: Option<IdempotencyKey>) -> ApplyOutcome {
+        self.write(time, key, increment("n", 1))
+    }
+
+    /// Applies one entry per second until `time`.
+    fn idle_until(&mut self, time: u64) {
+        while self.machine.time().0 < time {
+            self.apply(time.min(self.machine.time().0 + 1_000), Payload::Noop)
+                .unwrap();
+        }
+    }
+
+    /// Applies one entry with a write for each key. Returns whether all were accepted.
+    fn accepts(&mut self, time: u64, keys: impl Iterator<Item = Option<IdempotencyKey>>) -> bool {
+        let op = |number: u32| WriteOp::new(number.to_string(), Mutation::Delete);
+        let requests = keys
+            .zip(0..)
+            .map(|(key, number)| WriteRequest::new(key, vec![op(number)]));
+        let entry = Payload::Command(encode_writes(&requests.collect::<Vec<_>>()));
+        matches!(self.apply(time, entry), Ok(ApplyOutcome::Several(results)) if results.iter().all(Result::is_ok))
+    }
+}
+
+fn is_written(outcome: &ApplyOutcome) -> bool {
+    matches!(outcome, ApplyOutcome::Written(_))
+}
+
+fn is_repeated(outcome: &ApplyOutcome) -> bool {
+    matches!(outcome, ApplyOutcome::Repeated(_))
+}
+
+#[test]
+fn a_low_water_mark_rejects_lower_requests_and_deletes_their_outcomes() {
+    let mut bench = Bench::new(Limits::default());
+    bench.add(10, request(3, 5, 1));
+    assert!(is_written(&bench.add(10, request(2, 5, 1))));
+    bench.add(10, request(4, 5, 3));
+    assert_eq!(bench.add(10, request(2, 5, 1)), EXPIRED);
+    assert!(is_repeated(&bench.add(10, request(3, 5, 1))));
+    for sequence in 5..1_000 {
+        bench.add(10, request(sequence, 5, sequence));
+        assert!(bench.count(StateKind::Outcome) <= 64);
+    }
+}
+
+#[test]
+fn one_id_serves_writes_out_of_order_and_after_long_pauses() {
+    let mut bench = Bench::new(short_retention(10_000));
+    for (round, time) in (0..).zip([HOUR, HOUR + 15_000, HOUR + 200_000]) {
+        bench.apply(HOUR.max(bench.machine.time().0), Payload::Noop).unwrap();
+        bench.idle_until(time);
+        let keys = [3, 1, 2].map(|sequence| plain(7, 3 * round + sequence));
+        assert!(keys.iter().all(|key| is_written(&bench.add(time, *key))));
+        bench.restart();
+        assert!(keys.iter().all(|key| is_repeated(&bench.add(time, *key))));
+    }
+    assert_eq!(bench.get("n").unwrap().0, "9");
+}
+
+#[test]
+fn a_mark_outlives_the_outcome_and_an_old_tracked_id_is_rejected_forever() {
+    let mut bench = Bench::new(short_retention(10_000));
+    let keys = [plain(7, 1), request(1, 1, 1)];
+    let retries = |bench: &mut Bench, time| {
+        bench.idle_until(time);
+        keys.map(|key| bench.add(time, key))
+    };
+    assert!(retries(&mut bench, 1).iter().all(is_written));
+    assert!(retries(&mut bench, 10_000).iter().all(is_repeated));
+    assert_eq!(retries(&mut bench, 30_000), [EXPIRED; 2]);
+    assert_eq!((bench.count(StateKind::Outcome), bench.clients()), (0, 2));
+    bench.idle_until(30_001);
+    assert_eq!((bench.clients(), bench.count(StateKind::ClientDue)), (0, 0));
+    assert_eq!(bench.add(30_001, keys[1]), EXPIRED);
+    for key in keys.iter().flatten() {
+        let outcome = bench.machine.outcome(&bench.store, key, Slot(0));
+        assert_eq!(outcome, Ok(RecordedOutcome::Expired));
+    }
+}
+
+#[test]
+fn a_jump_of_replicated_time_does_not_erase_a_recent_outcome() {
+    let mut bench = Bench::new(Limits::default());
+    // The second id comes from a group whose time has jumped already.
+    let keys = [plain(7, 1), request(1, 100 * HOUR, 1)];
+    assert!(keys.iter().all(|key| is_written(&bench.add(10, *key))));
+    bench.apply(100 * HOUR, Payload::Noop).unwrap();
+    bench.restart();
+    bench.idle_until(100 * HOUR + 5_000);
+    assert!(keys.iter().all(|key| is_repeated(&bench.add(100 * HOUR + 5_000, *key))));
+}
+
+#[test]
+fn the_shortest_retention_outlasts_a_failover() {
+    let mut bench = Bench::new(Limits {
+        retention: Duration::from_secs(1),
+        ..Limits::default()
+    });
+    bench.add(1, request(2, 1, 1));
+    bench.idle_until(59_000);
+    assert!(is_written(&bench.add(59_000, request(1, 1, 1))));
+    assert!(is_repeated(&bench.add(59_000, request(2, 1, 1))));
+}
+
+#[test]
+fn new_clients_are_accepted_forever_and_leave_whatever_times_they_send() {
+    let mut bench = Bench::new(short_retention(3_000));
+    for second in 1..=30 {
+        let keys = (0..200).map(|number| {
+            let issued_at_ms = [0, second * 1_000, 10_000 * HOUR, u64::MAX][number as usize % 4];
+            let sequence = [0, 1, u64::MAX - 1][number as usize % 3];
+            plain(second * 200 + number, sequence).map(|key| IdempotencyKey { issued_at_ms, ..key })
+        });
+        assert!(bench.accepts(second * 1_000, keys));
+        assert!(bench.count(StateKind::Outcome) <= 3 * 200 && bench.clients() <= 9 * 200);
+    }
+    let too_high = ApplyOutcome::Rejected(ApplyRejection::SequenceTooHigh);
+    assert_eq!(bench.add(30_000, plain(1, u64::MAX)), too_high);
+}
+
+#[test]
+fn one_entry_deletes_a_bounded_number_of_outcomes() {
+    let mut bench = Bench::new(short_retention(1_000));
+    assert!(bench.accepts(1, (1..=1_000).rev().map(|sequence| plain(7, sequence))));
+    let mut stored = 1_000;
+    while stored > 0 {
+        bench.apply(1_001, Payload::Noop).unwrap();
+        let before = std::mem::replace(&mut stored, bench.count(StateKind::Outcome));
+        assert!((1..=2 * SWEEP_PER_ENTRY).contains(&(before - stored)));
+        assert_eq!(bench.add(1_001, plain(7, 1_000)), EXPIRED);
+        stored = bench.count(StateKind::Outcome);
+    }
+}
+
+/// Clients of both kinds send new requests and repeat old ones while time passes and jumps. One state machine restarts
+/// at random steps. The other stages its changes only then, like a replica that applies many entries at once.
+#[test]
+fn no_request_is_applied_twice_and_replicas_agree() {
+    let limits = Limits {
+        retry_clock_step: Duration::from_millis(6),
+        ..short_retention(100)
+    };
+    for seed in 0..20 {
+        let mut random = Random::new(seed);
+        let [mut bench, mut other] = [(); 2].map(|()| Bench::new(limits.clone()));
+        let (mut time, mut elapsed) = (1_000, 0);
+        let (mut requests, mut written) = (Vec::new(), BTreeMap::new());
+        for step in 0..500 {
+            let passed = random.below(6);
+            elapsed += passed;
+            time += if random.below(200) == 0 { HOUR } else { passed };
+            let client = random.below(6);
+            let new = match client % 2 {
+                0 => plain(client + 10 * (step / 150), step),
+                _ => request(step + 9, time / 50 * 50, step + random.below(9)).map(|key| IdempotencyKey {
+                    client: ClientId(client + 10 * (time / 50)),
+                    ..key
+                }),
+            };
+            requests.push((new.unwrap(), elapsed));
+            let (key, numbered) = requests[(step - random.below(2) * random.below(step.min(200) + 1)) as usize];
+            let is_plain = key.low_water == Sequence::ZERO;
+            if is_plain && elapsed - numbered > 270 {
+                continue;
+            }
+            let entry = Entry {
+                position: LogPosition::new(1, other.machine.next_index().0),
+                time: ReplicatedTime(time),
+                payload: writes(Some(key), vec![increment("n", 1)]),
+            };
+            let outcome = bench.add(time, Some(key));
+            assert_eq!(
+                other.machine.apply_next(&mut other.store, &entry).as_ref(),
+                Ok(&outcome)
+            );
+            match outcome {
+                ApplyOutcome::Written(outcomes) => assert_eq!(written.insert(key, outcomes), None, "seed {seed}"),
+                ApplyOutcome::Repeated(outcomes) => assert_eq!(written.get(&key), Some(&outcomes), "seed {seed}"),
+                _ => assert!(
+                    !is_plain || elapsed - numbered > 70,
+                    "seed {seed}: {key:?} was rejected"
+                ),
+            }
+            if random.below(20) == 0 {
+                bench.restart();
+                other.machine.stage_applied(&mut other.store);
+                let [one, two] = [&bench, &other].map(|bench| bench.machine.checksum(&bench.store).unwrap());
+                assert_eq!(one, two, "seed {seed}, step {step}");
+            }
+        }
+        assert!(written.len() > 200);
+    }
+}
