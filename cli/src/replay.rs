@@ -241,6 +241,8 @@ mod tests {
             common: Some(position(COMMON)),
             version_base: 0,
             entries: (0..).zip(entries).map(entry).collect(),
+            loss_id: 1,
+            closed: false,
             seen_on: Some(NodeId(1)),
         }
     }

@@ -234,6 +234,10 @@ pub struct Certificate {
     pub entries: Vec<LostEntry>,
     /// The node whose log held the lost entries. `None` until that log has been compared with the surviving log.
     pub seen_on: Option<NodeId>,
+    /// Identifies the loss for [`Admin::close_losses`]. It changes when a node reports more about the same failover.
+    pub loss_id: u64,
+    /// Whether an operator has replayed or dismissed the lost writes.
+    pub closed: bool,
 }
 
 /// A log entry that did not survive a failover.
@@ -371,6 +375,16 @@ impl Admin {
             certificates: certificates.collect::<Result<_, _>>()?,
             unreachable: answer.unreachable.into_iter().map(NodeId).collect(),
         })
+    }
+
+    /// Records that the lost writes of some of a group's certificates were replayed or dismissed. Their alert ends, and
+    /// the certificates stay. `loss_ids` contains the [`Certificate::loss_id`] of each certificate.
+    ///
+    /// # Errors
+    /// The group has no such loss, or the metadata store is unavailable. The call can be repeated.
+    pub async fn close_losses(&self, group: GroupId, loss_ids: Vec<u64>) -> Result<(), Error> {
+        let group = group.0;
+        self.call(v1::CloseLossesRequest { group, loss_ids }).await.map(drop)
     }
 
     /// Makes another replica the primary. Without `node`, the most advanced replica is chosen. This planned change
@@ -535,6 +549,8 @@ fn certificate(wire: v1::failover_report_response::Certificate) -> Result<Certif
         seen_on: known_node(wire.seen_on),
         common: wire.common.map(Into::into),
         version_base: wire.version_base,
+        loss_id: wire.loss_id,
+        closed: wire.closed,
     })
 }
 

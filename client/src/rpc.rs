@@ -204,6 +204,7 @@ unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, write: 
 unary!(admin.status(StatusRequest) -> StatusResponse, write: false);
 unary!(admin.failover_report(FailoverReportRequest) -> FailoverReportResponse, write: false);
 unary!(admin.promote(PromoteRequest) -> PromoteResponse, write: true);
+unary!(admin.close_losses(CloseLossesRequest) -> CloseLossesResponse, write: true);
 unary!(admin.force_start(ForceStartRequest) -> ForceStartResponse, write: true);
 unary!(admin.drain_node(DrainNodeRequest) -> DrainNodeResponse, write: true);
 unary!(admin.remove_node(RemoveNodeRequest) -> RemoveNodeResponse, write: true);

@@ -6,11 +6,12 @@
 //! log. Responses contain only what the caller may see (module `visible`).
 
 mod cluster_status;
+mod loss_reports;
 pub(crate) mod scaling;
 
-use crate::certificates::ReportAssembler;
 use crate::dispatch::Dispatch;
 use crate::drops::{DropError, KeyspaceDrops};
+use crate::losses::LossLedger;
 use crate::primary_change::{PrimaryChange, PromotionCommand, has_primary};
 use crate::service::until;
 use crate::tokens;
@@ -52,6 +53,7 @@ pub(crate) struct AdminService {
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) store: ClusterStore,
     pub(crate) drops: KeyspaceDrops,
+    pub(crate) losses: Arc<LossLedger>,
     pub(crate) guard: Arc<Guard>,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
@@ -121,19 +123,6 @@ impl AdminService {
     ) -> Result<internal::NodeStatusResponse, String> {
         let mut client = self.client(view, node)?;
         let call = client.node_status(timed(internal::NodeStatusRequest {}));
-        call.await
-            .map(Response::into_inner)
-            .map_err(|status| status.message().to_owned())
-    }
-
-    async fn certificates(
-        &self,
-        view: &RoutingView,
-        node: NodeId,
-        ask: internal::CertificatesRequest,
-    ) -> Result<internal::CertificatesResponse, String> {
-        let mut client = self.client(view, node)?;
-        let call = client.certificates(timed(ask));
         call.await
             .map(Response::into_inner)
             .map_err(|status| status.message().to_owned())
@@ -453,35 +442,25 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::FailoverReportRequest>,
     ) -> Result<Response<v1::FailoverReportResponse>, Status> {
         let caller = visible::looking(&request)?;
-        let request = request.into_inner();
-        let ask = internal::CertificatesRequest {
-            group: request.group,
-            with_entries: request.with_entries,
-        };
-        let view = self.dispatch.table.view();
-        let asked = view
-            .map
-            .nodes()
-            .keys()
-            .map(|node| async { (*node, self.certificates(&view, *node, ask).await) });
-        let mut response = v1::FailoverReportResponse::default();
-        let mut assembler = ReportAssembler::default();
-        for (node, answer) in join_all(asked).await {
-            match answer {
-                Ok(answer) => assembler.add(answer),
-                Err(_) => response.unreachable.push(node.0),
-            }
-        }
-        response.certificates = assembler.whole();
-        for certificate in &mut response.certificates {
-            // Take the keyspace name from the cluster map. The reporting node does not know the name if it no longer
-            // holds a replica of the group.
-            let group = view.map.groups().get(&GroupId(certificate.group));
-            let keyspace = group.and_then(|group| view.map.keyspace(group.keyspace));
-            certificate.keyspace = keyspace.map_or_else(String::new, |keyspace| keyspace.name.clone());
-        }
+        let mut response = self.loss_report(request.into_inner()).await;
         response.certificates.retain(|one| visible::certificate(&caller, one));
         Ok(Response::new(response))
+    }
+
+    async fn close_losses(
+        &self,
+        request: Request<v1::CloseLossesRequest>,
+    ) -> Result<Response<v1::CloseLossesResponse>, Status> {
+        let until = until(&request, self.default_deadline);
+        let command = request.get_ref();
+        let arguments = json!({"group": command.group, "losses": command.loss_ids.len()});
+        let call = AuditedCall::by(&request, Verb::CloseLosses, arguments)?;
+        let permitted = self.permitted_in(&call, GroupId(command.group));
+        let work = async {
+            let closed = tokio::time::timeout_at(until, self.close(command)).await;
+            closed.map_err(|_| late())?.map(Response::new)
+        };
+        self.audit.perform(call, permitted, work).await
     }
 
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {

@@ -111,6 +111,12 @@ impl Inspector {
         read.await.ok()?
     }
 
+    /// A number that rises when the router learns of a loss, or that an operator has closed one.
+    #[must_use]
+    pub fn losses_version(&self) -> u64 {
+        self.admin.losses.version()
+    }
+
     /// Calls `Admin.FailoverReport`.
     ///
     /// # Errors

@@ -39,6 +39,7 @@ mod coalesce;
 mod dispatch;
 mod drops;
 mod inspector;
+mod losses;
 mod pipeline;
 mod placing;
 mod primary_change;

@@ -7,7 +7,7 @@ use fulcrum_common::ClusterMap;
 use fulcrum_common::metrics::{LATENCY_BUCKETS, MetricError, Metrics as Registry};
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::shard::Reply;
-use fulcrum_types::{KeyspaceId, Level, RequestError};
+use fulcrum_types::{GroupId, KeyspaceId, Level, RequestError};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -33,6 +33,8 @@ pub(crate) struct Metrics {
     pub(crate) watched_groups: IntGauge,
     pub(crate) in_flight: IntGauge,
     map_version: IntGauge,
+    lost_writes: IntGaugeVec,
+    open_lost_writes: IntGaugeVec,
     /// Metric handles by kind of request, so that they are not looked up for every request. Entries are
     /// removed with their keyspaces.
     known: Mutex<HashMap<RequestKey, RequestMetrics, RandomState>>,
@@ -135,8 +137,26 @@ impl Metrics {
                     &[],
                 )?
                 .with_label_values(&[] as &[&str]),
+            lost_writes: registry.gauge(
+                "fulcrum_router_lost_writes",
+                "Writes that the loss certificates list as lost, and that were or may have been acknowledged.",
+                &["keyspace", "group"],
+            )?,
+            open_lost_writes: registry.gauge(
+                "fulcrum_router_open_lost_writes",
+                "Lost writes that no operator has replayed or dismissed yet.",
+                &["keyspace", "group"],
+            )?,
             known: Mutex::default(),
         })
+    }
+
+    /// Sets the number of a group's lost writes, and the number of those that are open.
+    pub(crate) fn lost_writes(&self, keyspace: &str, group: GroupId, lost: u64, open: u64) {
+        for (gauge, count) in [(&self.lost_writes, lost), (&self.open_lost_writes, open)] {
+            let gauge = gauge.with_label_values(&[keyspace, &group.to_string()]);
+            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+        }
     }
 
     /// Applies a newer cluster map: updates its version and removes the series of keyspaces that no longer exist.

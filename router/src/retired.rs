@@ -2,12 +2,14 @@
 //!
 //! A retired group stays for its keyspace's `idempotency_retention`, because watches resume from its log and late
 //! lookups of transactions still reach it. It also stays until all participants have resolved the transactions that it
-//! committed. Unlike a dropped group, it needs no pause, because a group without slots prepares nothing.
+//! committed, and until an operator has closed its losses, because the lost entries are deleted with the group.
+//! Unlike a dropped group, it needs no pause, because a group without slots prepares nothing.
 //!
 //! The router measures the retention from the moment when it first sees the group as retired. A restart of all routers
 //! therefore delays the removal, and a wrong wall clock cannot hasten it.
 
 use crate::drops::{DropError, KeyspaceDrops};
+use crate::losses::has_open;
 use fulcrum_common::Keyspace;
 use fulcrum_types::{GroupId, Participant};
 use std::collections::BTreeMap;
@@ -46,6 +48,10 @@ pub(crate) async fn follow(drops: KeyspaceDrops) {
 
 /// Returns whether this router has removed the group.
 async fn remove(drops: &KeyspaceDrops, keyspace: &Arc<Keyspace>, group: GroupId) -> Result<bool, DropError> {
+    let losses = drops.store.losses().await?;
+    if losses.get(&group).is_some_and(|(losses, _)| has_open(losses)) {
+        return Ok(false);
+    }
     if keyspace.may_hold_transactions() {
         let keyspace = keyspace.id;
         drops.check_resolved(Participant { keyspace, group }).await?;

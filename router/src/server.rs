@@ -8,6 +8,7 @@ use crate::dispatch::Dispatch;
 use crate::drops::KeyspaceDrops;
 use crate::inspector::Inspector;
 use crate::key_issuer::KeyIssuer;
+use crate::losses::LossLedger;
 use crate::metrics::Metrics;
 use crate::service::KvService;
 use crate::watch::WatchLimiter;
@@ -289,6 +290,7 @@ async fn serve(
     let transactions = TransactionsService::new(coordinator, audit.clone(), default_deadline, lifecycle.clone());
     let admin = AdminService {
         dispatch: dispatch.clone(),
+        losses: Arc::new(LossLedger::new(store.clone())),
         store,
         drops,
         guard: guard.clone(),
@@ -297,6 +299,7 @@ async fn serve(
         default_deadline,
         lifecycle: lifecycle.clone(),
     };
+    tokio::spawn(admin.clone().follow_losses());
     let watches = WatchLimiter::new(dispatch.metrics.clone(), config.watched_groups_max);
     let kv = KvService {
         dispatch,

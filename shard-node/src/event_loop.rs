@@ -18,7 +18,7 @@ use crate::node::{GroupStatus, Node, NodeStatus};
 use crate::storage::{BatchDone, Certificate, StorageError};
 use crate::transport::Network;
 use fulcrum_common::Clock;
-use fulcrum_types::{GroupId, Mono, NodeId, Now, Operation};
+use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now, Operation};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +42,8 @@ pub(crate) enum Inquiry {
     GroupTimes(oneshot::Sender<Option<(u64, u64)>>),
     /// Loss certificates stored on the node, of one group or of all groups.
     Certificates(Option<GroupId>, oneshot::Sender<Result<Vec<Certificate>, StorageError>>),
+    /// The node's incarnation, and the number of records that it has added to its loss certificates since its start.
+    CertificatesVersion(oneshot::Sender<(BootId, u64)>),
     /// Version bases of the node's replicas.
     VersionBases(oneshot::Sender<BTreeMap<GroupId, VersionBases>>),
 }
@@ -293,6 +295,9 @@ impl EventLoop {
                     Some(group) => self.node.certificates_of(group),
                     None => self.node.certificates(),
                 });
+            }
+            Inquiry::CertificatesVersion(to) => {
+                let _ = to.send(self.node.certificates_version());
             }
             Inquiry::VersionBases(to) => {
                 let _ = to.send(self.node.version_bases());

@@ -205,6 +205,16 @@ pub enum FailoverCommand {
     /// only shows what it would do
     #[command(after_help = "Example:\n  fulcrum failover replay g3 --yes")]
     Replay(ReplayArgs),
+    /// Accept lost writes without restoring them. Their alert ends, and their certificates stay
+    #[command(after_help = "Example:\n  fulcrum failover dismiss g3")]
+    Dismiss {
+        /// The groups, for example g3
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+        /// Only writes lost when this epoch began [default: all open losses]
+        #[arg(long, value_name = "N")]
+        epoch: Option<u64>,
+    },
     /// Make another replica the primary. This is a planned change and loses nothing
     #[command(after_help = "Example:\n  fulcrum failover promote g3 n2")]
     Promote {
@@ -230,9 +240,10 @@ pub enum FailoverCommand {
 /// Arguments of `fulcrum failover replay`.
 #[derive(Clone, Debug, Args)]
 pub struct ReplayArgs {
-    /// The group, for example g3
-    pub group: String,
-    /// Only writes lost when this epoch began [default: the writes of all loss certificates, newest first]
+    /// The groups, for example g3
+    #[arg(required = true, value_name = "GROUP")]
+    pub groups: Vec<String>,
+    /// Only writes lost when this epoch began, even if they are closed [default: all open losses, newest first]
     #[arg(long, value_name = "N")]
     pub epoch: Option<u64>,
     /// Also replay writes that were never acknowledged

@@ -15,6 +15,7 @@ pub async fn run(context: &Context, command: &FailoverCommand) -> CommandResult 
         FailoverCommand::Report { group, entries } => report(context, group.as_deref(), *entries).await,
         FailoverCommand::Budget { keyspace } => super::budget::run(context, keyspace.as_deref()).await,
         FailoverCommand::Replay(args) => super::replay::run(context, args).await,
+        FailoverCommand::Dismiss { groups, epoch } => super::replay::dismiss(context, groups, *epoch).await,
         FailoverCommand::Promote { group, node } => promote(context, group, node.as_deref()).await,
         FailoverCommand::Force {
             group,
@@ -66,6 +67,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
         ("promoted at", Align::Left),
         ("acknowledged lost", Align::Right),
         ("never acknowledged", Align::Right),
+        ("loss", Align::Left),
         ("extent", Align::Left),
     ]);
     for certificate in &report.certificates {
@@ -76,6 +78,7 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
             certificate.promotion.map_or("unknown".to_owned(), |at| at.to_string()),
             certificate.acknowledged_lost.to_string(),
             certificate.never_acknowledged.to_string(),
+            state(certificate).to_owned(),
             extent(certificate),
         ]);
     }
@@ -86,6 +89,14 @@ fn render(context: &Context, report: &FailoverReport, entries: bool) -> String {
         }
     }
     text
+}
+
+fn state(certificate: &Certificate) -> &'static str {
+    match (certificate.acknowledged_lost, certificate.closed) {
+        (0, _) => "-",
+        (_, false) => "open",
+        (_, true) => "closed",
+    }
 }
 
 fn extent(certificate: &Certificate) -> String {
@@ -134,6 +145,7 @@ fn certificate_json(certificate: &Certificate) -> Value {
         "extent_known": certificate.extent_known,
         "acknowledged_lost": certificate.acknowledged_lost,
         "never_acknowledged": certificate.never_acknowledged,
+        "closed": certificate.closed,
         "seen_on": certificate.seen_on.map(|node| node.0),
         "entries": certificate.entries.iter().map(entry_json).collect::<Vec<_>>(),
     })

@@ -1,4 +1,5 @@
 //! `fulcrum failover replay`: reapplies the writes that a failover lost, except to keys that have been written since.
+//! A complete replay closes the loss. `fulcrum failover dismiss` closes it without a replay.
 
 use super::failover::number;
 use crate::args::ReplayArgs;
@@ -48,35 +49,26 @@ enum KeyOutcome {
 
 /// Replays lost writes, or shows what a replay would do.
 pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
-    let group = GroupId(number(&args.group, 'g', "group")?);
-    let client = &context.client().await?;
-    let (keyspace, certificates) = of_group(context, group, args.epoch).await?;
-    let tombstones = tombstones(client, &keyspace).await?;
-    let keyspace = client.keyspace(&keyspace);
     let mut tally = ReplayCounts::default();
-    // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
-    for certificate in &certificates {
-        let lost = lost_keys(certificate, args.never_acknowledged);
-        let label = format!("{group} {} -> {}", certificate.old_epoch, certificate.new_epoch);
-        let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
-        let job = ReplayJob {
-            client,
-            keyspace: &keyspace,
-            args,
-            tombstones,
-        };
-        let mut ended = stream::iter(lost)
-            .map(|lost| async {
-                let (done, undetermined) = job.replay(&lost).await;
-                (lost, done, undetermined)
-            })
-            .buffer_unordered(AT_ONCE);
-        while let Some((lost, done, undetermined)) = ended.next().await {
-            tally.undetermined += undetermined;
-            tally.add(lost, done);
-            progress.add(1);
+    for group in &args.groups {
+        // Replay the newest certificate first. Its lost writes are based on the state that survived the older failovers.
+        for certificate in of_group(context, group, args.epoch, true).await? {
+            let unsettled = tally.unsettled();
+            replay(context, args, &certificate, &mut tally).await?;
+            if !args.yes || !is_open(&certificate) {
+                continue;
+            }
+            let had_entries = certificate.extent_known && !certificate.entries.is_empty();
+            if !had_entries || tally.unsettled() > unsettled {
+                note(&format!(
+                    "the loss of {group} in epoch {0} stays open; to accept it, run \
+                     `fulcrum failover dismiss {group} --epoch {0}`",
+                    certificate.new_epoch.0
+                ));
+            } else if let Err(error) = close(context, &certificate).await {
+                note(&format!("the writes were replayed, but their alert continues: {error}"));
+            }
         }
-        progress.finish();
     }
     show(context, args, &tally)?;
     match tally.failed.first() {
@@ -93,16 +85,89 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
     }
 }
 
-/// Returns the keyspace of a group and the group's loss certificates, newest first.
+async fn replay(
+    context: &Context,
+    args: &ReplayArgs,
+    certificate: &Certificate,
+    tally: &mut ReplayCounts,
+) -> Result<(), CliError> {
+    let client = &context.client().await?;
+    let job = ReplayJob {
+        client,
+        keyspace: &client.keyspace(&certificate.keyspace),
+        args,
+        tombstones: tombstones(client, &certificate.keyspace).await?,
+    };
+    let lost = lost_keys(certificate, args.never_acknowledged);
+    let label = format!(
+        "{} {} -> {}",
+        certificate.group, certificate.old_epoch, certificate.new_epoch
+    );
+    let progress = ProgressDisplay::start(&label, Some(lost.len() as u64));
+    let mut ended = stream::iter(lost)
+        .map(|lost| async {
+            let (done, undetermined) = job.replay(&lost).await;
+            (lost, done, undetermined)
+        })
+        .buffer_unordered(AT_ONCE);
+    while let Some((lost, done, undetermined)) = ended.next().await {
+        tally.undetermined += undetermined;
+        tally.add(lost, done);
+        progress.add(1);
+    }
+    progress.finish();
+    Ok(())
+}
+
+/// Closes the open losses of groups without replaying them.
+pub async fn dismiss(context: &Context, groups: &[String], epoch: Option<u64>) -> CommandResult {
+    let mut dismissed = 0;
+    for group in groups {
+        for certificate in of_group(context, group, epoch, false)
+            .await?
+            .iter()
+            .filter(|one| is_open(one))
+        {
+            close(context, certificate).await?;
+            dismissed += certificate.acknowledged_lost;
+        }
+    }
+    match context.json() {
+        true => context.print_json(&json!({"dismissed": dismissed}))?,
+        false => print(&format!("dismissed {}\n", number_of(dismissed, "lost write")))?,
+    }
+    Ok(Exit::Ok)
+}
+
+fn is_open(certificate: &Certificate) -> bool {
+    certificate.acknowledged_lost > 0 && !certificate.closed
+}
+
+async fn close(context: &Context, certificate: &Certificate) -> Result<(), CliError> {
+    let (admin, group) = (context.client().await?.admin(), certificate.group);
+    let closed = admin.close_losses(group, vec![certificate.loss_id]).await;
+    closed.map_err(|error| {
+        CliError::change(
+            format!("cannot close the loss of {group}"),
+            &error,
+            "fulcrum failover report",
+        )
+    })
+}
+
+/// Returns a group's loss certificates, newest first. Omits closed ones unless `epoch` names them, so that a replay does
+/// not restore writes that an operator has dismissed.
 async fn of_group(
     context: &Context,
-    group: GroupId,
+    group: &str,
     epoch: Option<u64>,
-) -> Result<(String, Vec<Certificate>), CliError> {
+    with_entries: bool,
+) -> Result<Vec<Certificate>, CliError> {
+    let group = GroupId(number(group, 'g', "group")?);
     let admin = context.client().await?.admin();
-    let report = admin.failover_report(Some(group), true).await;
+    let report = admin.failover_report(Some(group), with_entries).await;
     let report = report.map_err(|error| CliError::client("cannot read the loss certificates", &error))?;
-    if !report.unreachable.is_empty() {
+    if with_entries && !report.unreachable.is_empty() {
         let nodes: Vec<String> = report.unreachable.iter().map(ToString::to_string).collect();
         note(&format!(
             "cannot restore lost writes that are stored only on these nodes, which did not respond: {}",
@@ -123,16 +188,13 @@ async fn of_group(
             unknown.join(", ")
         ));
     }
-    match certificates.first() {
-        Some(certificate) => Ok((certificate.keyspace.clone(), certificates)),
-        None => Err(CliError::new(
-            Exit::NotFound,
-            "NOT_FOUND",
-            format!("nothing to replay in {group}"),
-            "no loss certificate matches",
-        )
-        .remedy("run `fulcrum failover report` to list all loss certificates")),
+    if certificates.is_empty() {
+        let what = format!("nothing to restore in {group}");
+        let error = CliError::new(Exit::NotFound, "NOT_FOUND", what, "no loss certificate matches");
+        return Err(error.remedy("run `fulcrum failover report` to list all loss certificates"));
     }
+    certificates.retain(|certificate| epoch.is_some() || !certificate.closed);
+    Ok(certificates)
 }
 
 async fn tombstones(client: &Client, keyspace: &str) -> Result<Duration, CliError> {
@@ -218,6 +280,11 @@ impl ReplayJob<'_> {
 }
 
 impl ReplayCounts {
+    /// Number of keys that another replay could still restore.
+    fn unsettled(&self) -> usize {
+        self.absent.len() + self.failed.len()
+    }
+
     fn add(&mut self, lost: LostKey, done: Result<KeyOutcome, Error>) {
         match done {
             Ok(KeyOutcome::Put) => self.put += 1,

@@ -85,6 +85,15 @@ impl World {
         panic!("the extent of the loss is still unknown");
     }
 
+    /// The router's metrics of the lost writes, and of the open ones.
+    fn gauges(&self) -> [u64; 2] {
+        let families = self.cluster.router().registry().gather();
+        ["fulcrum_router_lost_writes", "fulcrum_router_open_lost_writes"].map(|name| {
+            let family = families.iter().find(|family| family.name() == name).expect(name);
+            family.get_metric()[0].get_gauge().get_value() as u64
+        })
+    }
+
     async fn replay(&self, flags: &[&str]) -> Output {
         let mut command = Command::new(FULCRUM);
         command
@@ -105,7 +114,7 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_writes_are_restored_unless_the_key_was_written_since() {
-    let world = World::new().await;
+    let mut world = World::new().await;
     let output = world.replay(&[]).await;
     assert_eq!(
         output.status.code(),
@@ -159,6 +168,8 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
         "nothing is written without --yes"
     );
 
+    assert_eq!(world.gauges(), [certificate.acknowledged_lost; 2], "the loss is open");
+
     let done = world.reported(&["--yes"]).await;
     assert_eq!(
         (&done["done"], &done["put"], &done["deleted"]),
@@ -172,12 +183,22 @@ async fn lost_writes_are_restored_unless_the_key_was_written_since() {
         ("gone", None),
         ("changed", Some("old")),
     ];
+    let epoch = certificate.new_epoch.0.to_string();
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(600)).await;
         for (key, value) in expected {
             assert_eq!(world.get(key).await.as_deref(), value, "{key}");
         }
-        let again = world.reported(&["--yes"]).await;
+        let again = world.reported(&["--yes", "--epoch", &epoch]).await;
         assert_eq!((&again["put"], &again["deleted"]), (&0.into(), &0.into()), "{again}");
     }
+
+    // The certificate outlasts the only node that stores it.
+    world.cluster.crash_node(primary).await;
+    let kept = world.certificate().await;
+    assert_eq!(
+        (kept.acknowledged_lost, kept.closed),
+        (certificate.acknowledged_lost, true)
+    );
+    assert_eq!(world.gauges(), [certificate.acknowledged_lost, 0]);
 }

@@ -15,6 +15,8 @@ pub enum Verb {
     Promote,
     /// Starts a group from the remaining replicas, although data may be lost.
     ForceStart,
+    /// Records that lost writes were replayed or dismissed.
+    CloseLosses,
     /// Drains a node, or cancels the drain.
     DrainNode,
     /// Removes a stopped, empty node.
@@ -45,13 +47,14 @@ pub enum Verb {
 
 impl Verb {
     /// All operator actions.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::CreateKeyspace,
         Self::AlterKeyspace,
         Self::ScaleKeyspace,
         Self::DropKeyspace,
         Self::Promote,
         Self::ForceStart,
+        Self::CloseLosses,
         Self::DrainNode,
         Self::RemoveNode,
         Self::SetPlacement,
@@ -77,6 +80,7 @@ impl Verb {
             Verb::DropKeyspace => "keyspace.drop",
             Verb::Promote => "failover.promote",
             Verb::ForceStart => "failover.force",
+            Verb::CloseLosses => "failover.close",
             Verb::DrainNode => "node.drain",
             Verb::RemoveNode => "node.remove",
             Verb::SetPlacement => "placement.set",
@@ -104,7 +108,8 @@ impl Verb {
             | Verb::ScaleKeyspace
             | Verb::DropKeyspace
             | Verb::Promote
-            | Verb::ForceStart => true,
+            | Verb::ForceStart
+            | Verb::CloseLosses => true,
             Verb::DrainNode
             | Verb::RemoveNode
             | Verb::SetPlacement

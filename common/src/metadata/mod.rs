@@ -25,6 +25,7 @@ mod cluster_store;
 pub mod conformance;
 mod embedded;
 mod format;
+mod losses;
 mod placing;
 mod rollback;
 mod scaling;

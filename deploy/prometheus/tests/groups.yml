@@ -160,34 +160,22 @@ tests:
               summary: groups of c are under-replicated and cannot be rebuilt
               runbook_url: docs/runbooks/under-replicated.md
 
-  - name: fires for a first and for a further loss, and ends after 15 minutes
+  - name: fires until the loss is closed, also while the router restarts
     interval: 1m
     input_series:
-      - series: fulcrum_shard_node_acknowledged_lost_entries_total{cluster="c",instance="n1",keyspace="born"}
-        values: "_x9 12x60"
-      - series: fulcrum_shard_node_acknowledged_lost_entries_total{cluster="c",instance="n1",keyspace="grown"}
-        values: "5x39 7x30"
-      - series: fulcrum_shard_node_acknowledged_lost_entries_total{cluster="c",instance="n1",keyspace="none"}
-        values: "0x70"
+      - series: fulcrum_router_open_lost_writes{cluster="c",instance="r1",keyspace="feed",group="g2"}
+        values: "_x9 12x30 stale _x2 12x16 0x10"
     alert_rule_test:
+      - { eval_time: 5m, alertname: FulcrumAcknowledgedWritesLost }
       - eval_time: 12m
         alertname: FulcrumAcknowledgedWritesLost
-        exp_alerts:
-          - exp_labels: { severity: page, cluster: c, instance: n1, keyspace: born }
-            exp_annotations: &born
-              summary: a failover of born lost writes that were acknowledged, or may have been
+        exp_alerts: &lost
+          - exp_labels: { severity: page, cluster: c, keyspace: feed, group: g2 }
+            exp_annotations:
+              summary: g2 of feed lost writes that were acknowledged, or may have been
               runbook_url: docs/runbooks/acknowledged-writes-lost.md
-          # This loss happened before the first scrape. The alert also fires once for it.
-          - exp_labels: { severity: page, cluster: c, instance: n1, keyspace: grown }
-            exp_annotations: &grown
-              summary: a failover of grown lost writes that were acknowledged, or may have been
-              runbook_url: docs/runbooks/acknowledged-writes-lost.md
-      - { eval_time: 35m, alertname: FulcrumAcknowledgedWritesLost }
-      - eval_time: 42m
-        alertname: FulcrumAcknowledgedWritesLost
-        exp_alerts:
-          - exp_labels: { severity: page, cluster: c, instance: n1, keyspace: grown }
-            exp_annotations: *grown
+      - { eval_time: 42m, alertname: FulcrumAcknowledgedWritesLost, exp_alerts: *lost }
+      - { eval_time: 55m, alertname: FulcrumAcknowledgedWritesLost, exp_alerts: *lost }
       - { eval_time: 65m, alertname: FulcrumAcknowledgedWritesLost }
 
   - name: fires for a peer that stays behind, but not for one that catches up

@@ -100,6 +100,7 @@ function certificate(record, { time_ms, cluster }) {
       at_ms !== null && el("time", null, ago(time_ms - at_ms)),
     ),
     el("p.note", null, `Failover of g${group} from epoch ${old_epoch} to ${new_epoch}. `, remark),
+    record.closed && el("p.note", null, "An operator has replayed or dismissed these writes."),
     cluster.values && lost + unacknowledged > 0 && entries(record),
     command && el("code.command", null, command),
   );

@@ -167,9 +167,7 @@ mod tests {
     fn after_a_loss() -> Snapshot {
         let mut recording = Recording::healthy();
         recording.history.note_failovers(&[failover(2, 500)], Recording::NOW_MS);
-        recording
-            .history
-            .note_certificates(&[certificate(Some(7))], Recording::NOW_MS);
+        recording.history.note_certificates(&[certificate(Some(7))]);
         recording.snapshot()
     }
 

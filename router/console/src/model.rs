@@ -285,10 +285,10 @@ pub(crate) struct Certificate {
     pub(crate) waits_for: Option<u64>,
     pub(crate) acknowledged_lost: u64,
     pub(crate) never_acknowledged: u64,
+    /// Whether an operator has replayed or dismissed the lost writes.
+    pub(crate) closed: bool,
+    /// The command that replays the lost writes, unless they are closed.
     pub(crate) command: Option<String>,
-    /// When the console saw `acknowledged_lost` grow.
-    #[serde(skip)]
-    pub(crate) reported_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Serialize)]

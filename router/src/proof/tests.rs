@@ -540,6 +540,13 @@ impl Shard for FixedReceiptShard {
         Err(Status::unimplemented("not used in this test"))
     }
 
+    async fn certificates_version(
+        &self,
+        _: Request<internal::CertificatesVersionRequest>,
+    ) -> Result<Response<internal::CertificatesVersionResponse>, Status> {
+        Err(Status::unimplemented("not used in this test"))
+    }
+
     async fn hand_over(
         &self,
         _: Request<internal::HandOverRequest>,

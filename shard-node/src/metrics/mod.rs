@@ -43,7 +43,6 @@ pub(crate) struct NodeMetrics {
     admissions: IntCounterVec,
     certificates: IntCounterVec,
     diverged: IntCounterVec,
-    acknowledged_lost: IntCounterVec,
     snapshots: IntCounterVec,
     rebuilds: IntCounterVec,
     applied: IntCounterVec,
@@ -175,11 +174,6 @@ impl NodeMetrics {
             diverged: make.counter(
                 "diverged_entries_total",
                 "Log entries on this node that diverged from the history that survived a failover.",
-                by_keyspace,
-            )?,
-            acknowledged_lost: make.counter(
-                "acknowledged_lost_entries_total",
-                "Log entries that were lost in a failover and were, or may have been, acknowledged to a client.",
                 by_keyspace,
             )?,
             snapshots: make.counter(
@@ -418,12 +412,7 @@ impl NodeMetrics {
             Observation::Evicted { .. } => count(&self.evictions, 1),
             Observation::Admitted { .. } => count(&self.admissions, 1),
             Observation::CertificateOpened { .. } => count(&self.certificates, 1),
-            Observation::DivergenceRecorded {
-                entries, acknowledged, ..
-            } => {
-                count(&self.diverged, *entries);
-                count(&self.acknowledged_lost, *acknowledged);
-            }
+            Observation::DivergenceRecorded { entries, .. } => count(&self.diverged, *entries),
             Observation::SnapshotStarted { .. } => self.snapshots.with_label_values(&[keyspace, "sent"]).inc(),
             Observation::SnapshotInstalled { .. } => self.snapshots.with_label_values(&[keyspace, "installed"]).inc(),
             Observation::Rebuilding { .. } | Observation::DataDiscarded { .. } => count(&self.rebuilds, 1),
@@ -511,7 +500,6 @@ mod tests {
             .unwrap();
         for line in [
             "fulcrum_shard_node_diverged_entries_total{keyspace=\"users\"} 5",
-            "fulcrum_shard_node_acknowledged_lost_entries_total{keyspace=\"users\"} 2",
             "fulcrum_shard_node_role_changes_total{keyspace=\"users\",role=\"primary\"} 1",
             "fulcrum_shard_node_elections_total{keyspace=\"users\",outcome=\"won\"} 1",
             "fulcrum_shard_node_failover_phase_seconds_count{keyspace=\"users\",phase=\"fence\"} 1",

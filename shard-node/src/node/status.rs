@@ -167,6 +167,11 @@ impl Node {
         Ok(all)
     }
 
+    /// Returns a pair that changes whenever the loss certificates do.
+    pub(crate) fn certificates_version(&self) -> (BootId, u64) {
+        (self.context.boot, self.context.io.store.certificate_writes())
+    }
+
     /// Like [`Node::certificates`], but reads only the certificates of one group.
     pub(crate) fn certificates_of(&self, group: GroupId) -> Result<Vec<Certificate>, StorageError> {
         certificates(&self.context.io.store, group)

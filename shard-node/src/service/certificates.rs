@@ -49,7 +49,26 @@ pub(super) fn certificate_to_wire(
             ..part(divergence.old_epoch)
         }
     });
-    opening.into_iter().chain(records)
+    opening.into_iter().chain(records).map(with_id)
+}
+
+/// Gives a part an id that depends only on its stored record, so that every report names the part alike.
+fn with_id(part: report::Certificate) -> report::Certificate {
+    let position = part.common.or(part.promotion).unwrap_or_default();
+    let fields = [
+        [part.group, part.old_epoch, part.new_epoch],
+        [part.seen_on, position.epoch, position.index],
+        [
+            part.acknowledged_lost,
+            part.never_acknowledged,
+            part.extent_known.into(),
+        ],
+    ];
+    let bytes: Vec<u8> = fields.into_iter().flatten().flat_map(u64::to_le_bytes).collect();
+    report::Certificate {
+        loss_id: xxhash_rust::xxh3::xxh3_64(&bytes),
+        ..part
+    }
 }
 
 /// Converts a certificate's notes about epochs: empty epochs, epochs that this node never led, and the winners of

@@ -152,6 +152,17 @@ impl internal::shard_server::Shard for ShardService {
         Ok(Response::new(response))
     }
 
+    async fn certificates_version(
+        &self,
+        _: Request<internal::CertificatesVersionRequest>,
+    ) -> Result<Response<internal::CertificatesVersionResponse>, Status> {
+        let (boot, certificate_writes) = self.context.inquire(Inquiry::CertificatesVersion).await?;
+        Ok(Response::new(internal::CertificatesVersionResponse {
+            boot: boot.0,
+            certificate_writes,
+        }))
+    }
+
     async fn hand_over(
         &self,
         request: Request<internal::HandOverRequest>,

@@ -336,7 +336,7 @@ async fn an_async_failover_records_the_lost_writes() {
         .collect();
     assert!(written.contains(&&b"k"[..]), "{lost:?}");
     let metrics = scrape(cluster.nodes[&primary].metrics_addr().unwrap()).await;
-    let line = "fulcrum_shard_node_acknowledged_lost_entries_total{keyspace=\"events\"} 1";
+    let line = "fulcrum_shard_node_diverged_entries_total{keyspace=\"events\"} ";
     assert!(metrics.contains(line), "{metrics}");
 }
 

@@ -24,7 +24,7 @@ const LEADERLESS: &str = "check-leaderless";
 const BANK: &str = "check-bank";
 const RECORDS: &str = "500";
 const LOAD_DURATION: &str = "90s";
-const LOST_WRITES: &str = "fulcrum_shard_node_acknowledged_lost_entries_total";
+const LOST_WRITES: &str = "fulcrum_router_lost_writes";
 /// Nodes to kill, one after the other, until an acknowledged write is lost.
 const VICTIMS: [&str; 3] = ["node-2", "node-3", "node-1"];
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);

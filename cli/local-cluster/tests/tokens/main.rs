@@ -443,6 +443,14 @@ async fn operator_commands_require_admin_and_are_audited() {
         needs(calls.admin.force_start(force).await).unwrap(),
         format!("group {group}:admin")
     );
+    let close = v1::CloseLossesRequest {
+        group: group.0,
+        loss_ids: vec![1],
+    };
+    assert_eq!(
+        needs(calls.admin.close_losses(close).await).unwrap(),
+        format!("group {group}:admin")
+    );
     let drain = v1::DrainNodeRequest { node: 1, abort: true };
     assert_eq!(needs(calls.admin.drain_node(drain).await).unwrap(), "*:admin");
     let remove = v1::RemoveNodeRequest { node: 1 };

@@ -505,6 +505,7 @@ not_needed!(
     status(StatusRequest) -> StatusResponse,
     failover_report(FailoverReportRequest) -> FailoverReportResponse,
     promote(PromoteRequest) -> PromoteResponse,
+    close_losses(CloseLossesRequest) -> CloseLossesResponse,
     force_start(ForceStartRequest) -> ForceStartResponse,
     drain_node(DrainNodeRequest) -> DrainNodeResponse,
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse,

@@ -103,14 +103,12 @@ groups:
           summary: "slot moves in {{ $labels.cluster }} repeatedly pause slots for more than 500 ms"
           runbook_url: docs/runbooks/move-stuck.md
 
-      # The series appears with the first loss, so its appearance counts as a loss, too.
+      # The range keeps the alert firing while the only router restarts.
       - alert: FulcrumAcknowledgedWritesLost
-        expr: >-
-          increase(fulcrum_shard_node_acknowledged_lost_entries_total[15m]) > 0
-          or (fulcrum_shard_node_acknowledged_lost_entries_total > 0 unless fulcrum_shard_node_acknowledged_lost_entries_total offset 15m)
+        expr: max by (cluster, keyspace, group) (last_over_time(fulcrum_router_open_lost_writes[5m])) > 0
         labels: { severity: page }
         annotations:
-          summary: "a failover of {{ $labels.keyspace }} lost writes that were acknowledged, or may have been"
+          summary: "{{ $labels.group }} of {{ $labels.keyspace }} lost writes that were acknowledged, or may have been"
           runbook_url: docs/runbooks/acknowledged-writes-lost.md
 
       - alert: FulcrumReplicationLag

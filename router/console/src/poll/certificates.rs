@@ -17,6 +17,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 struct Version {
     /// Dropping a keyspace deletes its certificates.
     map: MapVersion,
+    /// See `Inspector::losses_version`.
+    losses: u64,
     /// The incarnation and the number of certificate writes of each node that answers.
     nodes: BTreeMap<u64, (u64, u64)>,
 }
@@ -30,13 +32,14 @@ impl CertificateReader {
     pub(super) fn ask(
         &mut self,
         map: MapVersion,
+        losses: u64,
         answers: &NodeAnswers,
         read: impl Future<Output = Option<FailoverReportResponse>> + Send + 'static,
     ) {
         let statuses = answers.values().flatten();
         let nodes = statuses.map(|status| (status.node, (status.boot, status.certificate_writes)));
         let nodes = nodes.collect();
-        let version = Version { map, nodes };
+        let version = Version { map, losses, nodes };
         let answers_now = |node| version.nodes.contains_key(node);
         let every = match self.0.last().filter(|(known, _)| *known == version) {
             Some((_, Some(report))) if !report.unreachable.iter().any(answers_now) => return,
@@ -80,7 +83,7 @@ mod tests {
                 ..FailoverReportResponse::default()
             })
         };
-        reader.ask(MapVersion(1), &[(NodeId(1), Ok(status))].into(), read);
+        reader.ask(MapVersion(1), 0, &[(NodeId(1), Ok(status))].into(), read);
         reader.wait(Instant::now() + Duration::from_secs(600)).await;
         has_started.try_recv().is_ok()
     }

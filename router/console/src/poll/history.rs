@@ -16,16 +16,14 @@ const FAILOVERS_KEPT: usize = 1024;
 
 /// A group and the epoch that a failover began.
 type FailoverId = (u64, u64);
-/// A certificate, and the time at which the console saw its loss grow.
-type NotedCertificate = (WireCertificate, Option<u64>);
 
 /// The failovers and certificates that the polls have found.
 #[derive(Default)]
 pub(crate) struct History {
     /// Each failover with its time. A failover stays after its node has restarted.
     failovers: BTreeMap<FailoverId, (u64, v1::Failover)>,
-    /// The certificates of the last report, by failover and old epoch. `None` before the first report.
-    certificates: Option<BTreeMap<(FailoverId, u64), NotedCertificate>>,
+    /// The certificates of the last report.
+    certificates: Vec<WireCertificate>,
 }
 
 impl History {
@@ -43,18 +41,9 @@ impl History {
         }
     }
 
-    /// Replaces the certificates. The losses in the first report may be old, so they do not count as new.
-    pub(crate) fn note_certificates(&mut self, report: &[WireCertificate], now_ms: u64) {
-        let noted = report.iter().map(|certificate| {
-            let id = ((certificate.group, certificate.new_epoch), certificate.old_epoch);
-            let reported_ms = self.certificates.as_ref().and_then(|known| match known.get(&id) {
-                Some((old, _)) if old.acknowledged_lost < certificate.acknowledged_lost => Some(now_ms),
-                Some((_, reported_ms)) => *reported_ms,
-                None => None,
-            });
-            (id, (certificate.clone(), reported_ms))
-        });
-        self.certificates = Some(noted.collect());
+    /// Replaces the certificates.
+    pub(crate) fn note_certificates(&mut self, report: &[WireCertificate]) {
+        self.certificates = report.to_vec();
     }
 
     /// The failovers of existing groups, newest first.
@@ -85,10 +74,10 @@ impl History {
 
     /// The certificates, newest first. Those without a time come last.
     pub(crate) fn certificates(&self) -> Vec<Certificate> {
-        let known = self.certificates.iter().flatten();
+        let known = self.certificates.iter();
         let mut certificates: Vec<Certificate> = known
-            .map(|((id, _), (wire, reported_ms))| {
-                let failover = self.failovers.get(id);
+            .map(|wire| {
+                let failover = self.failovers.get(&(wire.group, wire.new_epoch));
                 let unreported = failover.filter(|_| !wire.extent_known);
                 Certificate {
                     group: wire.group,
@@ -100,8 +89,9 @@ impl History {
                     waits_for: unreported.and_then(|(_, failover)| old_primary(failover)),
                     acknowledged_lost: wire.acknowledged_lost,
                     never_acknowledged: wire.never_acknowledged,
-                    command: (wire.acknowledged_lost > 0).then(|| format!("fulcrum failover replay g{}", wire.group)),
-                    reported_ms: *reported_ms,
+                    command: (wire.acknowledged_lost > 0 && !wire.closed)
+                        .then(|| format!("fulcrum failover replay g{}", wire.group)),
+                    closed: wire.closed,
                 }
             })
             .collect();
@@ -140,14 +130,13 @@ mod tests {
     fn a_certificate_has_the_time_and_the_old_primary_of_its_failover() {
         let mut history = History::default();
         history.note_failovers(&[failover(2, 500)], 10_000);
-        history.note_certificates(&[certificate(None)], 10_000);
+        history.note_certificates(&[certificate(None)]);
         let open = history.certificates().remove(0);
         assert_eq!((open.at_ms, open.waits_for, open.command), (Some(9_500), Some(1), None));
 
-        history.note_certificates(&[certificate(Some(7))], 20_000);
-        history.note_certificates(&[certificate(Some(7))], 21_000);
+        history.note_certificates(&[certificate(Some(7))]);
         let known = history.certificates().remove(0);
-        assert_eq!((known.waits_for, known.reported_ms), (None, Some(20_000)));
+        assert_eq!(known.waits_for, None);
         assert_eq!(known.command.unwrap(), "fulcrum failover replay g2");
     }
 }

@@ -133,7 +133,7 @@ impl Poller {
         let metadata = self.add_placement(&mut status);
         let time_ms = inspector.wall_ms();
         if let Some(report) = self.certificates.last() {
-            self.history.note_certificates(&report.certificates, time_ms);
+            self.history.note_certificates(&report.certificates);
         }
         let certificates = self.history.certificates();
         let groups = self.cluster.groups(map, &status, time_ms);
@@ -200,7 +200,8 @@ impl Poller {
     async fn ask_details(&mut self, inspector: &Inspector, map: &ClusterMap, answers: &NodeAnswers, until: Instant) {
         let (reporter, request) = (inspector.clone(), v1::FailoverReportRequest::default());
         let report = async move { reporter.failover_report(Caller::anyone(), request).await.ok() };
-        self.certificates.ask(map.version(), answers, report);
+        self.certificates
+            .ask(map.version(), inspector.losses_version(), answers, report);
 
         let mut replicas = answers.values().flatten().flat_map(|status| &status.replicas);
         if replicas.any(|replica| replica.in_doubt_ms >= IN_DOUBT_FROM_MS) {

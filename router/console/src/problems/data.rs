@@ -6,20 +6,20 @@ use crate::model::Certificate;
 use crate::view::View;
 use std::collections::BTreeSet;
 
-/// How long a loss stays a problem. Its certificate stays longer.
-const LOSS_SHOWN_MS: u64 = 15 * 60 * 1000;
+/// How long a failover whose loss is unknown stays a problem, unless its old primary is down.
+const UNKNOWN_SHOWN_MS: u64 = 15 * 60 * 1000;
 /// Age from which a transaction in doubt is a warning, and from which it is critical.
 const IN_DOUBT_WARNING_MS: u64 = 1_000;
 const IN_DOUBT_CRITICAL_MS: u64 = 10_000;
 
-/// For each keyspace: the acknowledged writes that it lost recently, and the failovers whose loss is unknown.
+/// For each keyspace: the lost writes that no operator has closed, and the failovers whose loss is unknown.
 pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
     let is_recent = |one: &Certificate| {
-        let newest = one.at_ms.max(one.reported_ms);
-        newest.is_some_and(|at_ms| view.snapshot.time_ms.saturating_sub(at_ms) < LOSS_SHOWN_MS)
+        let age_ms = one.at_ms.map(|at_ms| view.snapshot.time_ms.saturating_sub(at_ms));
+        age_ms.is_some_and(|age_ms| age_ms < UNKNOWN_SHOWN_MS)
     };
     let is_down = |id: u64| view.snapshot.nodes.iter().any(|node| node.id == id && !node.reachable);
-    let is_open = |one: &Certificate| !one.extent_known && (is_recent(one) || one.waits_for.is_some_and(is_down));
+    let is_unknown = |one: &Certificate| !one.extent_known && (is_recent(one) || one.waits_for.is_some_and(is_down));
     let mut problems = Vec::new();
     for keyspace in view.keyspaces.iter().filter(|one| one.lost > 0 || one.lost_unknown) {
         let own = || {
@@ -28,11 +28,9 @@ pub(super) fn losses(view: &View<'_>) -> Vec<Problem> {
                 .copied()
                 .filter(|one| one.keyspace == keyspace.name)
         };
-        let known: Vec<_> = own()
-            .filter(|one| one.acknowledged_lost > 0 && is_recent(one))
-            .collect();
-        let open: Vec<_> = own().filter(|one| is_open(one)).collect();
-        problems.extend(lost(&known).into_iter().chain(unknown(&open)));
+        let known: Vec<_> = own().filter(|one| one.acknowledged_lost > 0 && !one.closed).collect();
+        let unreported: Vec<_> = own().filter(|one| is_unknown(one)).collect();
+        problems.extend(lost(&known).into_iter().chain(unknown(&unreported)));
     }
     problems
 }
@@ -48,7 +46,9 @@ fn lost(certificates: &[&Certificate]) -> Option<Problem> {
     let effect =
         "Reads no longer return the lost data. The command writes it again, except to keys that have changed since.";
     let problem = Problem::new("acknowledged-writes-lost", Critical, what, effect);
-    Some(about(problem.command(newest.command.clone()?), certificates))
+    let problem = about(problem, certificates);
+    let groups: Vec<String> = problem.groups.iter().map(|group| format!("g{group}")).collect();
+    Some(problem.command(format!("fulcrum failover replay {}", groups.join(" "))))
 }
 
 fn unknown(certificates: &[&Certificate]) -> Option<Problem> {

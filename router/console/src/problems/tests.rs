@@ -80,17 +80,34 @@ fn a_leaderless_group_needs_its_write_quorum_and_no_primary() {
 }
 
 #[test]
-fn a_loss_is_a_problem_for_15_minutes_and_an_unknown_one_while_its_node_is_down() {
+fn the_problem_of_lost_writes_names_every_group_with_an_open_loss() {
+    let problem = |closed: [bool; 3]| {
+        let mut recording = Recording::healthy();
+        let mut certificates = [(); 3].map(|()| certificate(Some(4)));
+        for ((one, group), closed) in certificates.iter_mut().zip([2, 5, 7]).zip(closed) {
+            (one.group, one.closed) = (group, closed);
+        }
+        recording.history.note_certificates(&certificates);
+        look(&recording.snapshot()).1.pop()
+    };
+    let lost = problem([false, true, false]).unwrap();
+    assert_eq!(lost.what, "feed lost 8 acknowledged writes in a failover.");
+    assert_eq!(lost.command, "fulcrum failover replay g2 g7");
+    assert!(problem([true; 3]).is_none());
+}
+
+#[test]
+fn an_old_loss_stays_a_problem_and_an_unknown_one_while_its_node_is_down() {
     let after = |mut recording: Recording, minutes: u64, lost| {
         let now = Recording::NOW_MS;
         recording.history.note_failovers(&[failover(2, minutes * 60_000)], now);
-        recording.history.note_certificates(&[certificate(lost)], now);
+        recording.history.note_certificates(&[certificate(lost)]);
         look(&recording.snapshot()).1.pop()
     };
-    let lost = after(Recording::healthy(), 14, Some(7)).unwrap();
+    let lost = after(Recording::healthy(), 600, Some(7)).unwrap();
     assert_eq!(lost.what, "feed lost 7 acknowledged writes in a failover.");
     assert_eq!(lost.command, "fulcrum failover replay g2");
-    assert!(after(Recording::healthy(), 16, Some(7)).is_none());
+    assert!(after(Recording::healthy(), 16, None).is_none());
     assert!(after(Recording::healthy(), 1, Some(0)).is_none());
     let unknown = after(Recording::healthy().without_node(1), 60, None).unwrap();
     assert_eq!(

@@ -155,6 +155,8 @@ fn certificate(value: &str, extent_known: bool) -> Certificate {
             writes: vec![write],
             idempotency: vec![None],
         }],
+        loss_id: 1,
+        closed: false,
         seen_on: Some(NodeId(1)),
         common: Some(position),
     }

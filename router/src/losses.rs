@@ -1,0 +1,277 @@
+//! Remembers which acknowledged writes were lost, until their keyspace is dropped.
+//!
+//! The lost entries are on the disk of one node. Every router therefore copies the certificates of each group with a
+//! loss to the metadata store, without the entries. Reports, the console and the metrics combine these copies with the
+//! answers of the nodes. A loss is **open** until an operator has replayed or dismissed it, and then **closed**.
+//!
+//! A copy only grows, so two copies merge by their union, in any order.
+
+use crate::certificates::ReportAssembler;
+use crate::metrics::Metrics;
+use fulcrum_common::ClusterMap;
+use fulcrum_common::metadata::{ClusterStore, Revision, StoreError};
+use fulcrum_common::wire::internal::{CertificatesResponse, GroupLosses};
+use fulcrum_common::wire::v1::failover_report_response::Certificate;
+use fulcrum_types::{GroupId, KeyspaceId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+type Copies = BTreeMap<GroupId, GroupLosses>;
+
+/// The losses that this router has read from the metadata store or from the nodes.
+pub(crate) struct LossLedger {
+    store: ClusterStore,
+    copies: Mutex<Copies>,
+    version: AtomicU64,
+}
+
+impl LossLedger {
+    pub(crate) fn new(store: ClusterStore) -> Self {
+        Self {
+            store,
+            copies: Mutex::default(),
+            version: AtomicU64::new(0),
+        }
+    }
+
+    fn copies(&self) -> MutexGuard<'_, Copies> {
+        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A number that rises with each change of the ledger.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Relaxed)
+    }
+
+    fn add(&self, group: GroupId, losses: &GroupLosses) {
+        if unite(self.copies().entry(group).or_default(), losses) {
+            self.version.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Copies what the nodes have reported about groups with a loss.
+    pub(crate) fn learn(&self, map: &ClusterMap, answers: &[CertificatesResponse]) {
+        let parts = || answers.iter().flat_map(|answer| &answer.parts);
+        let notes = || answers.iter().flat_map(|answer| &answer.notes);
+        let lossy = parts().filter(|part| part.acknowledged_lost > 0);
+        let mut groups: BTreeSet<GroupId> = lossy.map(|part| GroupId(part.group)).collect();
+        groups.extend(self.copies().keys());
+        for group in groups {
+            let Some(keyspace) = map.keyspace_of(group) else {
+                continue;
+            };
+            let without_entries = |part: &Certificate| Certificate {
+                entries: Vec::new(),
+                ..part.clone()
+            };
+            let losses = GroupLosses {
+                keyspace: keyspace.id.0,
+                parts: parts()
+                    .filter(|part| part.group == group.0)
+                    .map(without_entries)
+                    .collect(),
+                notes: notes().filter(|note| note.group == group.0).copied().collect(),
+                closed: Vec::new(),
+            };
+            self.add(group, &losses);
+        }
+    }
+
+    /// Merges the ledger and the metadata store in both directions. Deletes the losses of dropped keyspaces.
+    pub(crate) async fn synchronize(&self, map: &ClusterMap) -> Result<(), StoreError> {
+        let mut stored = self.store.losses().await?;
+        for (group, (losses, _)) in &stored {
+            self.add(*group, losses);
+        }
+        let copies = self.copies().clone();
+        let is_dropped = |map: &ClusterMap, losses: &GroupLosses| map.keyspace(KeyspaceId(losses.keyspace)).is_none();
+        for (group, known) in copies {
+            let (mut losses, revision) = stored.remove(&group).unwrap_or_default();
+            // The router's own map can be older than the keyspace.
+            if is_dropped(map, &known) && is_dropped(&*self.store.load_map().await?, &known) {
+                self.store.replace_losses(group, revision, None).await?;
+                self.copies().remove(&group);
+            } else if unite(&mut losses, &known) {
+                self.store.replace_losses(group, revision, Some(&losses)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes losses of a group. Returns `false`, and changes nothing, if the group does not have one of them.
+    pub(crate) async fn close(&self, group: GroupId, ids: &[u64]) -> Result<bool, StoreError> {
+        let stored = self.store.losses().await?.remove(&group);
+        let (mut losses, revision): (GroupLosses, Revision) = stored.unwrap_or_default();
+        if let Some(known) = self.copies().get(&group) {
+            unite(&mut losses, known);
+        }
+        if ids.is_empty() || !ids.iter().all(|id| losses.parts.iter().any(|part| part.loss_id == *id)) {
+            return Ok(false);
+        }
+        extend(&mut losses.closed, ids, |id| *id);
+        self.store.replace_losses(group, revision, Some(&losses)).await?;
+        self.add(group, &losses);
+        Ok(true)
+    }
+
+    /// Combines the ledger and the answers of the nodes into the certificates of one group, or of all groups.
+    pub(crate) fn certificates(
+        &self,
+        map: &ClusterMap,
+        only: Option<GroupId>,
+        answers: Vec<CertificatesResponse>,
+    ) -> Vec<Certificate> {
+        let copies = self.copies();
+        let keyspace = |group: GroupId| {
+            let copied = || map.keyspace(KeyspaceId(copies.get(&group)?.keyspace));
+            map.keyspace_of(group).or_else(copied)
+        };
+        let wanted = |group: GroupId| only.is_none_or(|only| only == group) && keyspace(group).is_some();
+        let copied = copies.iter().filter(|(group, _)| wanted(**group));
+        let mut certificates = assemble(answers, copied.map(|(_, losses)| losses));
+        for certificate in &mut certificates {
+            // The reporting node does not know the name if it no longer holds a replica of the group.
+            let keyspace = keyspace(GroupId(certificate.group));
+            certificate.keyspace = keyspace.map_or_else(String::new, |keyspace| keyspace.name.clone());
+        }
+        certificates
+    }
+
+    /// Sets the metrics of lost writes.
+    pub(crate) fn measure(&self, map: &ClusterMap, metrics: &Metrics) {
+        let mut sums: BTreeMap<(String, GroupId), (u64, u64)> = BTreeMap::new();
+        for one in self.certificates(map, None, Vec::new()) {
+            let (lost, open) = sums.entry((one.keyspace, GroupId(one.group))).or_default();
+            *lost += one.acknowledged_lost;
+            *open += if one.closed { 0 } else { one.acknowledged_lost };
+        }
+        for ((keyspace, group), (lost, open)) in sums {
+            metrics.lost_writes(&keyspace, group, lost, open);
+        }
+    }
+}
+
+/// Whether an operator has yet to replay or dismiss a loss.
+pub(crate) fn has_open(losses: &GroupLosses) -> bool {
+    let certificates = assemble(Vec::new(), [losses].into_iter());
+    certificates.iter().any(|one| one.acknowledged_lost > 0 && !one.closed)
+}
+
+/// Assembles certificates. A node's part takes precedence over its copy, because only the former has the entries.
+fn assemble<'a>(answers: Vec<CertificatesResponse>, copies: impl Iterator<Item = &'a GroupLosses>) -> Vec<Certificate> {
+    let parts = answers.iter().flat_map(|answer| &answer.parts);
+    let answered: BTreeSet<u64> = parts.map(|part| part.loss_id).collect();
+    let (mut assembler, mut closed) = (ReportAssembler::default(), BTreeSet::new());
+    for losses in copies {
+        let missing = losses.parts.iter().filter(|part| !answered.contains(&part.loss_id));
+        assembler.add(CertificatesResponse {
+            parts: missing.cloned().collect(),
+            notes: losses.notes.clone(),
+        });
+        closed.extend(losses.closed.iter().copied());
+    }
+    answers.into_iter().for_each(|answer| assembler.add(answer));
+    let mut certificates = assembler.whole();
+    for certificate in &mut certificates {
+        certificate.closed = closed.contains(&certificate.loss_id);
+    }
+    certificates
+}
+
+/// Adds `more` to `losses`. Returns whether `losses` has changed.
+fn unite(losses: &mut GroupLosses, more: &GroupLosses) -> bool {
+    losses.keyspace = losses.keyspace.max(more.keyspace);
+    extend(&mut losses.parts, &more.parts, |part| part.loss_id)
+        | extend(&mut losses.notes, &more.notes, prost::Message::encode_to_vec)
+        | extend(&mut losses.closed, &more.closed, |id| *id)
+}
+
+/// Appends the elements of `more` whose identity is new. Returns whether there was one.
+fn extend<T: Clone, I: Ord>(list: &mut Vec<T>, more: &[T], identity: impl Fn(&T) -> I) -> bool {
+    let (before, mut known) = (list.len(), list.iter().map(&identity).collect::<BTreeSet<I>>());
+    list.extend(more.iter().filter(|one| known.insert(identity(one))).cloned());
+    list.len() > before
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_common::map::ClusterId;
+    use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
+    use fulcrum_types::{Mode, NodeId};
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    const GROUP: GroupId = GroupId(1);
+
+    async fn cluster() -> (ClusterStore, Arc<ClusterMap>) {
+        let id = ClusterId::new("test").unwrap();
+        let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(ManualClock::default()));
+        let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
+        let (node, ttl) = (NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60));
+        store.register_node(NodeId(1), node, ttl).await.unwrap();
+        let created = store.create_keyspace("feed", KeyspaceOptions::of(Mode::Async, 1));
+        let (_, map) = created.await.unwrap();
+        (store, map)
+    }
+
+    /// The answer of a node that has lost `lost` writes of `epoch`. The id of the loss equals the epoch.
+    fn loss(epoch: u64, lost: u64) -> CertificatesResponse {
+        let part = Certificate {
+            group: GROUP.0,
+            old_epoch: epoch,
+            new_epoch: epoch + 1,
+            extent_known: true,
+            acknowledged_lost: lost,
+            loss_id: epoch,
+            ..Certificate::default()
+        };
+        CertificatesResponse {
+            parts: vec![part],
+            notes: Vec::new(),
+        }
+    }
+
+    /// What a newly started router reports, if the nodes give these answers.
+    async fn reported(store: &ClusterStore, map: &ClusterMap, answers: &[CertificatesResponse]) -> Vec<(u64, bool)> {
+        let ledger = LossLedger::new(store.clone());
+        ledger.learn(map, answers);
+        ledger.synchronize(map).await.unwrap();
+        let certificates = ledger.certificates(map, None, answers.to_vec());
+        certificates
+            .iter()
+            .map(|one| (one.acknowledged_lost, one.closed))
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn a_loss_counts_once_and_outlasts_its_node_until_its_keyspace_is_dropped() {
+        let (store, map) = cluster().await;
+        assert_eq!(reported(&store, &map, &[loss(1, 5)]).await, [(5, false)]);
+        assert_eq!(reported(&store, &map, &[]).await, [(5, false)]);
+        assert_eq!(reported(&store, &map, &[loss(2, 3)]).await, [(5, false), (3, false)]);
+
+        let older = ClusterMap::new(store.cluster_id().clone());
+        assert_eq!(reported(&store, &older, &[]).await, []);
+        assert_eq!(store.losses().await.unwrap().len(), 1, "an old map deletes nothing");
+        let dropped = store.drop_keyspace("feed").await.unwrap();
+        assert_eq!(reported(&store, &dropped, &[]).await, []);
+        assert!(store.losses().await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn closing_a_loss_leaves_later_losses_open() {
+        let (store, map) = cluster().await;
+        let is_open = async || has_open(&store.losses().await.unwrap()[&GROUP].0);
+        reported(&store, &map, &[loss(1, 5)]).await;
+        let ledger = LossLedger::new(store.clone());
+        assert_eq!(ledger.close(GROUP, &[1, 2]).await, Ok(false));
+        assert!(is_open().await);
+        assert_eq!(ledger.close(GROUP, &[1]).await, Ok(true));
+        assert!(!is_open().await);
+        let answers = [loss(1, 5), loss(2, 3)];
+        assert_eq!(reported(&store, &map, &answers).await, [(5, true), (3, false)]);
+        assert!(is_open().await);
+    }
+}
