@@ -18,6 +18,7 @@ Examples:
   cargo xtask chaos --scenario short-stalls --run-time 10m   a longer run
   cargo xtask chaos --scenario random --runs 50              random faults
   cargo xtask chaos --mode raft --scenario all               with raft keyspaces only
+  cargo xtask chaos --mode leaderless --scenario scale       scales during random faults, also without a leader
   cargo xtask chaos --release --scenario all --runs 20       with an optimised build
   cargo xtask chaos --backend docker --scenario one-way      in containers
   cargo xtask chaos --backend kind --nodes 3 --scenario machine-pause  in the pods of an installed Helm release
@@ -67,11 +68,11 @@ pub struct Options {
     /// Number of shard-nodes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(3..=20))]
     pub nodes: u64,
-    /// Replication mode of all keyspaces: sync, raft or paxos. The load needs transactions, so `async` is not possible
-    /// [default: sync, and async for one keyspace]
-    #[arg(long, value_name = "MODE", value_parser = mode_with_transactions)]
+    /// Replication mode of all keyspaces: sync, raft or paxos. The load needs transactions, so `async` is not possible,
+    /// and `leaderless` adds three keyspaces to the default ones [default: sync, and async for one keyspace]
+    #[arg(long, value_name = "MODE", value_parser = mode_of_load)]
     pub mode: Option<Mode>,
-    /// Duration of the load in the scenarios `short-stalls`, `etcd-down` and `random`
+    /// Duration of the load in the scenarios `short-stalls`, `etcd-down`, `random`, `scale` and `alter`
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub run_time: Option<Duration>,
     /// Directory that contains the programs of the services
@@ -190,13 +191,10 @@ impl Options {
     }
 }
 
-fn mode_with_transactions(text: &str) -> Result<Mode, String> {
-    let mode: Mode = text.parse()?;
-    match mode.may_lose_writes() {
-        true => Err(format!(
-            "{mode} keyspaces have no transactions; use sync, raft or paxos"
-        )),
-        false => Ok(mode),
+fn mode_of_load(text: &str) -> Result<Mode, String> {
+    match text.parse()? {
+        Mode::Async => Err("async keyspaces have no transactions; use sync, raft, paxos or leaderless".to_owned()),
+        mode => Ok(mode),
     }
 }
 

@@ -4,9 +4,10 @@ use crate::cluster::{Cluster, HealthyCluster};
 use crate::faults::{Fault, FaultInjector, InjectedFault, heal};
 use crate::judge::{self, Check, HealedKeyspace};
 use crate::load::bank::{self, BankRecords};
+use crate::load::leaderless::{self, LeaderlessClient};
 use crate::load::lists::{self, ListRecords};
 use crate::load::setup::{LoadSetup, prepare};
-use crate::load::{ClientRecords, DEADLINE, LoadContext, OperationKind, client, nanos, now, probe};
+use crate::load::{ClientRecords, DEADLINE, LoadContext, OperationKind, changes, client, nanos, now, probe};
 use crate::measure::{Measurements, measure};
 use crate::scenario::{PARTIAL_LINKS_LAST, Plan, PlanParameters, Scenario};
 use anyhow::{Context, Result};
@@ -136,6 +137,8 @@ pub async fn run(
     if scenario.bars.error.is_some() {
         load.add_clients_of_first_router(cluster, &context, &grounds).await?;
     }
+    let repeat = |change| changes::repeat(context.clone(), cluster.client.admin(), grounds.names.clone(), change);
+    let changing: JoinSet<Check> = scenario.change.map(repeat).into_iter().collect();
     let began = now();
     let conducted = conduct(cluster, &plan, &grounds.names, &context, began).await;
     context.over.store(true, Ordering::SeqCst);
@@ -144,6 +147,7 @@ pub async fn run(
     let (injected, events) = conducted?;
     records.join(grounds.records);
 
+    let mut checks = changing.join_all().await;
     cluster.until_led(&grounds.names, LED_WITHIN).await?;
     let certain = cluster.until_certain(DOUBT_AT_MOST).await?;
     let whole = cluster
@@ -156,7 +160,13 @@ pub async fn run(
     let last = lists::read_all(&cluster.client, &grounds.shelves, &lists, LAST_READER).await;
     lists.logs.push(last.context("cannot read all lists at the end")?);
 
-    let mut checks = vec![certainty(&certain), wholeness(&whole)];
+    for mut client in load.leaderless.join_all().await {
+        client.read_all().await;
+        checks.push(client.check);
+        lists.failures.join(client.failures);
+    }
+
+    checks.extend([certainty(&certain), wholeness(&whole)]);
     let mut outcome = RunResult {
         events,
         transfers: bank.moved,
@@ -245,6 +255,7 @@ struct LoadClients {
     clients: JoinSet<ClientRecords>,
     tellers: JoinSet<BankRecords>,
     appenders: JoinSet<ListRecords>,
+    leaderless: JoinSet<LeaderlessClient>,
 }
 
 impl LoadClients {
@@ -253,9 +264,13 @@ impl LoadClients {
             clients: JoinSet::new(),
             tellers: JoinSet::new(),
             appenders: JoinSet::new(),
+            leaderless: JoinSet::new(),
         };
         // Use two connections. Each prefers a different router.
         let connections = [cluster.connect(1, DEADLINE).await?, cluster.connect(0, DEADLINE).await?];
+        for client in leaderless::clients(&connections, &grounds.leaderless) {
+            load.leaderless.spawn(client.run(context.clone()));
+        }
         let mut number = 0;
         for ground in &grounds.all {
             let keyspace = |at: u64| {
@@ -518,7 +533,7 @@ fn missed(scenario: &Scenario, mode: Option<Mode>, outcome: &RunResult) -> Vec<S
     }
     if bars.no_failure && !(measured.failures.is_empty() && measured.transaction_failures.is_empty()) {
         missed.push(format!(
-            "failed requests: {:?}, failed transactions: {:?}",
+            "failed requests: {:?}, failed transactions and leaderless requests: {:?}",
             measured.failures, measured.transaction_failures
         ));
     }

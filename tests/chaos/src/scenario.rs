@@ -9,6 +9,7 @@ pub use plans::PARTIAL_LINKS_LAST;
 
 use crate::backend::Ability;
 use crate::faults::{Fault, FaultTarget};
+use crate::load::changes::Change;
 use fulcrum_cli::workload::Rng;
 use fulcrum_types::Mode;
 use plans::*;
@@ -73,6 +74,8 @@ pub struct Scenario {
     pub needs_votes: bool,
     /// Replication factor of the keyspaces.
     pub replicas: u32,
+    /// The change of the keyspaces that the run repeats during the faults.
+    pub change: Option<Change>,
 }
 
 /// Parameters of a plan.
@@ -330,10 +333,30 @@ pub const ALL: &[Scenario] = &[
     scenario(
         "random",
         "random faults at random times, some simultaneous",
-        &[Ability::Partition, Ability::Unheard, Ability::Failpoints],
+        RANDOM,
         NONE,
         random,
     ),
+    Scenario {
+        change: Some(Change::Scale),
+        ..scenario(
+            "scale",
+            "all keyspaces grow and shrink during random faults",
+            RANDOM,
+            NONE,
+            random,
+        )
+    },
+    Scenario {
+        change: Some(Change::Alter),
+        ..scenario(
+            "alter",
+            "keyspaces change their mode during random faults",
+            RANDOM,
+            NONE,
+            random,
+        )
+    },
     scenario(
         "machine-pause",
         "the machine of a primary is paused",
@@ -382,6 +405,7 @@ const PLANNED: Requirements = Requirements {
 const PARTITION: &[Ability] = &[Ability::Partition];
 const FAILPOINTS: &[Ability] = &[Ability::Failpoints];
 const UNHEARD: &[Ability] = &[Ability::Partition, Ability::Unheard];
+const RANDOM: &[Ability] = &[Ability::Partition, Ability::Unheard, Ability::Failpoints];
 const MACHINES: &[Ability] = &[Ability::Machines];
 
 const fn scenario(
@@ -400,6 +424,7 @@ const fn scenario(
         loses_disks: false,
         needs_votes: false,
         replicas: 3,
+        change: None,
     }
 }
 

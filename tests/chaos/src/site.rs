@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(skipped(&proxies, &[]), and_machines(&["disk-full"]));
         assert_eq!(
             skipped(&Site::Kubernetes, &[]),
-            ["disk-full", "slow-links", "async-tail", "random"]
+            ["disk-full", "slow-links", "async-tail", "random", "scale", "alter"]
         );
         let with = |partitioned| -> Vec<&'static str> {
             let offer = docker::offered(partitioned);

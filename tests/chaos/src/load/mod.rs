@@ -1,12 +1,13 @@
 //! The workload of a chaos run: clients that send requests continuously and record the responses.
 //!
-//! There are four kinds of clients:
+//! There are five kinds of clients:
 //!
 //! - *Probes* write one key per group in a tight loop. They measure the time to the first acknowledged write after a
 //!   fault, and the longest gap between acknowledged writes.
 //! - *Clients* run all operations on a few hot keys of two keyspaces, at every consistency level. Each has a session.
 //! - *Tellers* transfer money and read all balances ([`bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
+//! - With `--mode leaderless`, further clients replace values and increment counters ([`leaderless`]).
 //!
 //! Each client waits for a response or its deadline before the next request.
 //!
@@ -14,8 +15,10 @@
 //! computed from the timing of these operations ([`Sample`]).
 
 pub mod bank;
+pub mod changes;
 mod client;
 mod failures;
+pub mod leaderless;
 pub mod lists;
 mod probe;
 pub mod setup;

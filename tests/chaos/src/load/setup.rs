@@ -31,13 +31,16 @@ pub struct LoadSetup {
     pub accounts: Arc<Vec<Account>>,
     /// The keyspaces with lists.
     pub shelves: Arc<Vec<ListKeyspace>>,
+    /// Names of the `leaderless` keyspaces.
+    pub leaderless: Vec<String>,
     /// Names of all keyspaces, to drop them after the run.
     pub names: Vec<String>,
     /// The records of the initial writes, made before the load starts.
     pub records: ClientRecords,
 }
 
-/// The keyspaces of a run: name prefix, replication mode and number of groups. If `mode` is given, all have this mode.
+/// The ordered keyspaces of a run: name prefix, replication mode and number of groups. If `mode` is given, all have
+/// this mode.
 fn keyspaces(mode: Option<Mode>) -> [(&'static str, Mode, u32); 3] {
     let [first, second] = [Mode::Sync, Mode::Async].map(|usual| mode.unwrap_or(usual));
     [("first", first, 4), ("second", second, 3), ("bank", first, 3)]
@@ -65,12 +68,13 @@ pub async fn prepare(
     mode: Option<Mode>,
     replicas: u32,
 ) -> Result<LoadSetup> {
-    let keyspaces = keyspaces(mode);
+    let keyspaces = keyspaces(mode.filter(|mode| mode.is_ordered()));
     let admin = client.admin();
     let mut grounds = LoadSetup {
         all: Vec::new(),
         accounts: Arc::default(),
         shelves: Arc::default(),
+        leaderless: Vec::new(),
         names: Vec::new(),
         records: ClientRecords::default(),
     };
@@ -81,6 +85,10 @@ pub async fn prepare(
         let made = made.with_context(|| format!("cannot create keyspace {name}"))?;
         ids.push(made.id);
         grounds.names.push(name);
+    }
+    if mode == Some(Mode::Leaderless) {
+        grounds.leaderless = super::leaderless::create(client, tag, replicas).await?;
+        grounds.names.extend(grounds.leaderless.clone());
     }
     until_ready(client, &grounds.names).await?;
     for (place, (_, mode, groups)) in keyspaces[..2].iter().enumerate() {

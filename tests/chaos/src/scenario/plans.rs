@@ -123,7 +123,6 @@ pub(super) fn etcd_down(rng: &mut Rng, parameters: &PlanParameters) -> Plan {
 }
 
 /// Kills etcd, then kills two primaries while etcd is down. A group of five replicas tolerates the loss of both nodes.
-/// The nodes restart after etcd does, because a node cannot start without etcd.
 pub(super) fn etcd_down_failover(rng: &mut Rng, _: &PlanParameters) -> Plan {
     let mut plan = once(rng, Fault::Kill, FaultTarget::Etcd, ms(60_000), ms(68_000));
     // The first kill comes after the leases of the nodes in etcd have expired, which takes 10 s.

@@ -1,0 +1,168 @@
+//! Clients of `leaderless` keyspaces, one keyspace for each rule for conflicts. Every client has its own keys, and checks
+//! each read at once ([`crate::judge::siblings`]).
+
+use super::setup::spec;
+use super::{Failures, LoadContext};
+use crate::judge::Check;
+use crate::judge::siblings::{INCREMENTS, ValueLedger, WriteFate, check_counter};
+use anyhow::{Context, Result};
+use fulcrum_cli::workload::Rng;
+use fulcrum_client::{Client, Error, Keyspace, KeyspaceSpec, Level, Mode, Session, SiblingsResult, WriteResult};
+use std::sync::Arc;
+use std::time::Duration;
+
+const CONFLICTS: [&str; 3] = ["siblings", "last_writer_wins", "counter"];
+const CLIENTS: u64 = 3;
+const KEYS: usize = 8;
+const PAUSE: Duration = Duration::from_millis(12);
+/// Deadline of the reads after all faults have ended.
+const FINAL_WITHIN: Duration = Duration::from_secs(20);
+
+/// Creates the keyspaces, and returns their names.
+///
+/// # Errors
+/// The cluster rejects a keyspace.
+pub async fn create(client: &Client, tag: &str, replicas: u32) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for conflicts in CONFLICTS {
+        let name = format!("{conflicts}-{tag}");
+        let spec = KeyspaceSpec {
+            conflicts: Some(conflicts.to_owned()),
+            ..spec(Mode::Leaderless, 3, replicas)
+        };
+        let made = client.admin().create_keyspace(&name, spec).await;
+        made.with_context(|| format!("cannot create keyspace {name}"))?;
+        names.push(name);
+    }
+    Ok(names)
+}
+
+/// Returns the clients of the keyspaces that [`create`] has named. They alternate between the connections.
+#[must_use]
+pub fn clients(connections: &[Client; 2], names: &[String]) -> Vec<LeaderlessClient> {
+    let keyspaces = names.iter().zip(CONFLICTS);
+    let all = keyspaces.flat_map(|(name, conflicts)| {
+        let numbered = (0..CLIENTS).zip(connections.iter().cycle());
+        numbered.map(move |(number, connection)| LeaderlessClient {
+            keyspace: connection.keyspace(name).at(Level::Session).in_session(&Session::new()),
+            conflicts,
+            number,
+            values: Vec::new(),
+            counters: Vec::new(),
+            check: Check::passed(format!(
+                "leaderless, {conflicts}: each write counts once, and none is lost"
+            )),
+            failures: Failures::default(),
+        })
+    });
+    all.collect()
+}
+
+/// One client, with what it knows about its keys.
+pub struct LeaderlessClient {
+    keyspace: Keyspace,
+    conflicts: &'static str,
+    number: u64,
+    values: Vec<ValueLedger>,
+    /// The increments of each counter.
+    counters: Vec<Vec<WriteFate>>,
+    /// The result of all reads so far.
+    pub check: Check,
+    /// The failed requests.
+    pub failures: Failures,
+}
+
+impl LeaderlessClient {
+    /// Sends requests until the load ends.
+    pub async fn run(mut self, context: Arc<LoadContext>) -> Self {
+        let mut rng = Rng::stream(context.seed, self.number);
+        if self.conflicts != "counter" {
+            self.values
+                .resize_with(KEYS, || ValueLedger::new(self.conflicts != "siblings"));
+        }
+        for turn in (0..).take_while(|_| !context.is_over()) {
+            match self.values.is_empty() {
+                true => self.increment().await,
+                false => {
+                    self.replace(turn as usize % KEYS, (rng.below(8) > 0).then_some(turn))
+                        .await
+                }
+            }
+            tokio::time::sleep(PAUSE.mul_f64(0.5 + rng.unit())).await;
+        }
+        self
+    }
+
+    /// Checks every key once more, after all faults have ended. A failed read counts as undecided.
+    pub async fn read_all(&mut self) {
+        self.keyspace = self.keyspace.clone().within(FINAL_WITHIN);
+        for place in 0..self.values.len().max(self.counters.len()) {
+            self.check.undecided += usize::from(self.read(place).await.is_none());
+        }
+    }
+
+    fn key(&self, place: usize) -> String {
+        format!("client {}/{place}", self.number)
+    }
+
+    async fn read(&mut self, place: usize) -> Option<(SiblingsResult, Vec<u64>)> {
+        let key = self.key(place);
+        let read = self.keyspace.get(&key).siblings().await;
+        let read = read
+            .inspect_err(|error| self.failures.note("a leaderless read", error))
+            .ok()?;
+        let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
+        let seen = read
+            .values
+            .iter()
+            .map(|sibling| number(&sibling.value).unwrap_or(u64::MAX));
+        let seen: Vec<u64> = seen.collect();
+        let verdict = match self.values.get(place) {
+            Some(ledger) => ledger.check(&seen),
+            None => check_counter(seen.first().map_or(0, |sum| sum.cast_signed()), &self.counters[place]),
+        };
+        self.check
+            .note(verdict.map_err(|why| format!("{key}: {why}; {:?}", read.receipt)));
+        Some((read, seen))
+    }
+
+    async fn replace(&mut self, place: usize, value: Option<u64>) {
+        let Some((read, seen)) = self.read(place).await else {
+            return;
+        };
+        let write = match value {
+            Some(value) => self.keyspace.put(self.key(place), value.to_string()),
+            None => self.keyspace.delete(self.key(place)),
+        };
+        let written = write.replacing(&read).await;
+        let fate = self.fate(written);
+        self.values[place].wrote(&seen, value, fate);
+    }
+
+    async fn increment(&mut self) {
+        if self
+            .counters
+            .last()
+            .is_none_or(|sent| sent.len() == INCREMENTS as usize)
+        {
+            self.counters.push(Vec::new());
+        }
+        let place = self.counters.len() - 1;
+        let by = 1 << (2 * self.counters[place].len());
+        let written = self.keyspace.increment(self.key(place), by).await;
+        let fate = self.fate(written);
+        self.counters[place].push(fate);
+        self.read(place).await;
+    }
+
+    fn fate(&mut self, written: Result<WriteResult, Error>) -> WriteFate {
+        let Err(error) = written else {
+            return WriteFate::Acknowledged;
+        };
+        self.failures.note("a leaderless write", &error);
+        match error.nothing_applied() {
+            true => WriteFate::Rejected,
+            false => WriteFate::Unknown,
+        }
+    }
+}
