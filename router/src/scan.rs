@@ -179,42 +179,49 @@ impl Scan {
         limit: u32,
         asked_by: Option<TraceContext>,
     ) -> Result<GroupRows, RequestError> {
-        let query = Query::Scan {
-            start: self.start.clone(),
-            end: self.end.clone(),
-            limit,
-            max_bytes: BYTES_PER_GROUP.min(limits::MAX_SCAN_BYTES),
-        };
-        let operation = self.consistency.request_of_slots(group, slots, query);
-        let request = RoutedRequest {
-            keyspace,
-            group,
-            operation,
-            kind: self.consistency.kind(group),
-            name: "scan",
-            until: self.until,
-            passthrough: false,
-            in_doubt: false,
-            session: None,
-        };
-        let answered = self.service.dispatch.ask(request, asked_by).await?;
-        let (rows, complete) = match answered.answer {
-            Answer::Rows { rows, complete } if complete || !rows.is_empty() => {
-                let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
-                (rows.collect(), complete)
+        let mut start = self.start.clone();
+        loop {
+            let query = Query::Scan {
+                start,
+                end: self.end.clone(),
+                limit,
+                max_bytes: BYTES_PER_GROUP.min(limits::MAX_SCAN_BYTES),
+            };
+            let operation = self.consistency.request_of_slots(group, slots, query);
+            let request = RoutedRequest {
+                keyspace: keyspace.clone(),
+                group,
+                operation,
+                kind: self.consistency.kind(group),
+                name: "scan",
+                until: self.until,
+                passthrough: false,
+                in_doubt: false,
+                session: None,
+            };
+            let answered = self.service.dispatch.ask(request, asked_by).await?;
+            let (rows, next): (Vec<_>, _) = match answered.answer {
+                Answer::Rows { rows, next } => {
+                    let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
+                    (rows.collect(), next)
+                }
+                Answer::ObjectRows { rows, next } => {
+                    let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
+                    (rows.collect(), next)
+                }
+                other => return Err(unexpected(&other)),
+            };
+            match next {
+                Some(next) if rows.is_empty() => start = next,
+                next => {
+                    return Ok(GroupRows {
+                        rows,
+                        complete: next.is_none(),
+                        receipt: answered.receipt,
+                    });
+                }
             }
-            Answer::ObjectRows { rows, complete } if complete || !rows.is_empty() => {
-                let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
-                (rows.collect(), complete)
-            }
-            other => return Err(unexpected(&other)),
-        };
-        let receipt = answered.receipt;
-        Ok(GroupRows {
-            rows,
-            complete,
-            receipt,
-        })
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! probes it by writing and syncing a small file in the data directory. The probe detects a silent disk failure before
 //! the next write.
 
-use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, RangeIter, Reader, StorageError};
+use crate::storage::{self, Backend, Batch, BatchDone, BatchId, Discarded, Reader, RecordIter, StorageError};
 use bytes::Bytes;
 use fulcrum_common::Clock;
 use fulcrum_types::{GroupId, Mono};
@@ -199,8 +199,8 @@ impl<B: Backend> Reader for Watched<B> {
         self.backend.get(space, key)
     }
 
-    fn range<'a>(&'a self, space: storage::Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        self.backend.range(space, start, end)
+    fn records<'a>(&'a self, space: storage::Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        self.backend.records(space, start, end)
     }
 }
 

@@ -96,14 +96,17 @@ pub fn siblings_from_wire(value: Option<v1::Value>, siblings: Vec<v1::Value>, co
 }
 
 /// Converts the objects of a group's response. The keys of a get are empty.
-pub(super) fn objects_to_wire(objects: impl Iterator<Item = (Bytes, Siblings)>, complete: bool) -> internal::Objects {
+pub(super) fn objects_to_wire(
+    objects: impl Iterator<Item = (Bytes, Siblings)>,
+    next: Option<Bytes>,
+) -> internal::Objects {
     let object = |(key, Siblings { values, context })| internal::Object {
         key,
         values: values.into_iter().map(Into::into).collect(),
         context,
     };
     let objects = objects.map(object).collect();
-    internal::Objects { objects, complete }
+    internal::Objects { objects, next }
 }
 
 pub(super) fn objects_from_wire(wire: internal::Objects) -> impl Iterator<Item = (Bytes, Siblings)> {

@@ -230,7 +230,7 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
                 })
                 .collect(),
         }),
-        Answer::Rows { rows, complete } => R::Rows(internal::Rows {
+        Answer::Rows { rows, next } => R::Rows(internal::Rows {
             rows: rows
                 .into_iter()
                 .map(|(key, value)| internal::Row {
@@ -238,13 +238,13 @@ fn answer_to_wire(group: GroupId, answer: Answer) -> internal::response::Result 
                     value: Some(value.into()),
                 })
                 .collect(),
-            complete,
+            next,
         }),
         Answer::Objects(objects) => {
             let without_keys = objects.into_iter().map(|object| (Bytes::new(), object));
-            R::Objects(objects_to_wire(without_keys, false))
+            R::Objects(objects_to_wire(without_keys, None))
         }
-        Answer::ObjectRows { rows, complete } => R::ObjectRows(objects_to_wire(rows.into_iter(), complete)),
+        Answer::ObjectRows { rows, next } => R::ObjectRows(objects_to_wire(rows.into_iter(), next)),
         Answer::Changes {
             changes,
             reached,
@@ -430,11 +430,11 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
         ),
         R::Rows(rows) => Answer::Rows {
             rows: rows.rows.into_iter().map(row_from_wire).collect::<Result<_, _>>()?,
-            complete: rows.complete,
+            next: rows.next,
         },
         R::Objects(objects) => Answer::Objects(objects_from_wire(objects).map(|(_, object)| object).collect()),
         R::ObjectRows(rows) => Answer::ObjectRows {
-            complete: rows.complete,
+            next: rows.next.clone(),
             rows: objects_from_wire(rows).collect(),
         },
         R::Changes(changes) => watch::changes_from_wire(*changes)?,
@@ -570,7 +570,7 @@ pub(super) mod tests {
         let rows = vec![("k".into(), object.clone())];
         for answer in [
             Answer::Objects(vec![object, Siblings::default()]),
-            Answer::ObjectRows { rows, complete: true },
+            Answer::ObjectRows { rows, next: None },
             Answer::Written(vec![Ok(outcomes)]),
         ] {
             let receipt = receipt.clone();

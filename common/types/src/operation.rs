@@ -318,12 +318,13 @@ pub enum Query {
         end: Bytes,
         /// Maximum number of rows.
         limit: u32,
-        /// Approximate limit in bytes.
+        /// Approximate limit in bytes. A larger row is returned only if its key is `start`.
         max_bytes: u32,
     },
     /// Like [`Query::Scan`], but returns the exact state as of one log entry. A watch loads its initial state with this
     /// query and continues from the next entry, so it receives no change twice. The query waits until the group has
-    /// resolved the committed transactions in the range.
+    /// resolved the committed transactions in the range. If a page has no rows, its `next` is the last key that it
+    /// covers, followed by a zero byte.
     Current {
         /// First key.
         start: Bytes,
@@ -496,8 +497,9 @@ pub enum Answer {
     Rows {
         /// In key order.
         rows: Vec<(Bytes, Versioned)>,
-        /// Whether the scan reached the end of the range.
-        complete: bool,
+        /// The first key that the page does not cover, or `None` if it covers the whole range. It is above the scan's
+        /// start. A replica limits its work for one page, so even a page without rows can have more after it.
+        next: Option<Bytes>,
     },
     /// For [`Query::Get`] in a `leaderless` group: the siblings of each key.
     Objects(Vec<Siblings>),
@@ -505,8 +507,9 @@ pub enum Answer {
     ObjectRows {
         /// In key order.
         rows: Vec<(Bytes, Siblings)>,
-        /// Whether the scan reached the end of the range.
-        complete: bool,
+        /// The first key that the page does not cover, or `None` if it covers the whole range. It is above the scan's
+        /// start. A replica limits its work for one page, so even a page without rows can have more after it.
+        next: Option<Bytes>,
     },
     /// For [`Query::Changes`].
     Changes {

@@ -69,18 +69,20 @@ impl GroupWatcher<'_> {
             Err(RequestError::WrongGroup { .. }) => return Ok(None),
             answered => answered?,
         };
-        match answered.answer {
-            Answer::Rows { rows, complete } if complete || !rows.is_empty() => Ok(Some(CurrentPage {
-                slots,
-                through: match complete {
-                    true => stop.cloned(),
-                    false => rows.last().map(|(key, _)| key.clone()),
-                },
-                rows,
-                receipt: answered.receipt,
-            })),
-            other => Err(unexpected(&other)),
-        }
+        let Answer::Rows { rows, next } = answered.answer else {
+            return Err(unexpected(&answered.answer));
+        };
+        let through = match (rows.last(), next) {
+            (_, None) => stop.cloned(),
+            (Some((last, _)), Some(_)) => Some(last.clone()),
+            (None, Some(next)) => Some(next.slice(..next.len().saturating_sub(1))),
+        };
+        Ok(Some(CurrentPage {
+            slots,
+            rows,
+            through,
+            receipt: answered.receipt,
+        }))
     }
 
     /// Sends the changes up to the entry at which `page` was read, and then the page. Returns the entry before which

@@ -88,8 +88,8 @@ impl KeyValueService {
             ) => self.intents_on(node, keys)?,
             (
                 ReadKind::Query(Query::Scan { start, end, .. } | Query::Current { start, end, .. }),
-                Answer::Rows { rows, complete },
-            ) => self.intents_in(node, start, end, rows, complete)?,
+                Answer::Rows { rows, next },
+            ) => self.intents_in(node, start, end, rows, next)?,
             _ => Vec::new(),
         };
         found.retain(|(_, intent)| intent.becomes.version.0 <= seen);
@@ -115,19 +115,15 @@ impl KeyValueService {
         start: &Bytes,
         end: &Bytes,
         rows: &mut Vec<(Bytes, Versioned)>,
-        complete: &mut bool,
+        next: &mut Option<Bytes>,
     ) -> Result<Vec<(Spot, Intent)>, ReplicaFault> {
-        let end = match rows.last() {
-            _ if *complete => end.clone(),
-            Some((last, _)) => next_key(last),
-            None => return Ok(Vec::new()),
-        };
+        let end = next.as_ref().unwrap_or(end);
         let found = self
             .machine
-            .intents_between(&node.io.store, start, &end, INTENTS_PER_SCAN)?;
+            .intents_between(&node.io.store, start, end, INTENTS_PER_SCAN)?;
         if let Some((last, _)) = found.get(INTENTS_PER_SCAN - 1) {
             rows.retain(|(key, _)| key <= last);
-            *complete = false;
+            *next = Some(next_key(last));
         }
         let spot = |(key, intent)| (Spot::Row(key), intent);
         Ok(found.into_iter().map(spot).collect())
@@ -317,18 +313,12 @@ impl KeyValueService {
                     }
                 }
             }
-            Ok(Answer::Rows { rows, complete }) => {
+            Ok(Answer::Rows { rows, next }) => {
                 let limit = match &evaluated.read.kind {
                     ReadKind::Query(Query::Scan { limit, .. }) => *limit as usize,
                     _ => usize::MAX,
                 };
-                merge_rows(rows, complete, limit, committed);
-                if rows.is_empty() && !*complete {
-                    // Committed deletes removed all rows of this incomplete scan, so the client would have no key to
-                    // resume from. These intents are already being resolved, so evaluate the read again.
-                    self.ask_permit(evaluated.id, evaluated.read);
-                    return None;
-                }
+                merge_rows(rows, next, limit, committed);
             }
             _ => {}
         }
@@ -358,7 +348,7 @@ impl KeyValueService {
 /// Merges committed intents into the rows of a scan.
 fn merge_rows(
     rows: &mut Vec<(Bytes, Versioned)>,
-    complete: &mut bool,
+    next: &mut Option<Bytes>,
     limit: usize,
     committed: impl Iterator<Item = (Spot, Intent)>,
 ) {
@@ -370,7 +360,7 @@ fn merge_rows(
             None => merged.remove(&key),
         };
     }
-    *complete &= merged.len() <= limit;
+    *next = merged.keys().nth(limit).cloned().or(next.take());
     *rows = merged.into_iter().take(limit).collect();
 }
 

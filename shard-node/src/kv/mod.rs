@@ -200,7 +200,13 @@ impl KeyValueService {
         self.propose(node, now)?;
         self.poll_watches(node, now)?;
         self.transactions.pending_reads.close_lookups();
-        Ok(self.reads.is_evaluated() || self.writes.is_queued() || self.watches.is_behind(self.applied().index))
+        // Reads that are evaluated here are released by the next iteration, which has a later clock reading.
+        self.reads.work = 0;
+        self.evaluate_due(node)?;
+        Ok(self.reads.is_evaluated()
+            || self.has_due_read()
+            || self.writes.is_queued()
+            || self.watches.is_behind(self.applied().index))
     }
 
     /// Steps the core until it has nothing left to do, and handles the events of the log.

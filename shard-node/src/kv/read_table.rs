@@ -160,10 +160,12 @@ impl ReadTable {
 pub(super) struct Reads {
     /// Reads that wait for a permit, or for the replica to apply the permit's index.
     pub(super) waiting: ReadTable,
-    /// Reads with a permit, by the index that must be applied first.
+    /// Reads with a permit, by the index that must be applied first. They may also wait for a later iteration.
     pub(super) due: BTreeSet<(Index, RequestId)>,
     /// Evaluated reads. They are answered when their lease has been checked again.
     pub(super) evaluated: Vec<EvaluatedRead>,
+    /// The work of the reads that were evaluated in this iteration of the event loop.
+    pub(super) work: usize,
 }
 
 impl Reads {

@@ -26,6 +26,10 @@ use fulcrum_types::{
 use std::cmp::Ordering;
 use std::time::Duration;
 
+/// A replica stops evaluating reads after this much work in one iteration of the event loop. A small record counts 1,
+/// and so does each KiB. One commit or one confirming round can make thousands of reads due at once.
+const WORK_PER_ITERATION: usize = 4_096;
+
 impl KeyValueService {
     /// Starts a read and asks the core for a permit. The core often answers at once.
     pub(super) fn start_read(
@@ -91,7 +95,7 @@ impl KeyValueService {
             Permitted::Permit(permit) => {
                 read.rounds += permit.rounds;
                 let ready = permit.at <= self.applied().index || node.io.bugs.has(Bug::ReadBeforeApplied);
-                if ready {
+                if ready && self.reads.work < WORK_PER_ITERATION {
                     return self.evaluate(node, id, read, permit);
                 }
                 self.reads.due.insert((permit.at, id));
@@ -138,16 +142,20 @@ impl KeyValueService {
         }
     }
 
-    /// Evaluates the waiting reads whose index is now applied.
-    pub(super) fn evaluate_due(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
-        while let Some((at, id)) = self
-            .reads
+    /// Whether a read waits only for its turn to be evaluated.
+    pub(super) fn has_due_read(&self) -> bool {
+        self.reads
             .due
             .first()
-            .copied()
-            .filter(|(at, _)| *at <= self.applied().index)
+            .is_some_and(|(at, _)| *at <= self.applied().index)
+    }
+
+    /// Evaluates the waiting reads whose index is now applied, up to the limit for one iteration.
+    pub(super) fn evaluate_due(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
+        while self.reads.work < WORK_PER_ITERATION
+            && self.has_due_read()
+            && let Some((_, id)) = self.reads.due.pop_first()
         {
-            self.reads.due.remove(&(at, id));
             let Some(mut read) = self.reads.waiting.remove(id) else {
                 continue;
             };
@@ -226,10 +234,16 @@ impl KeyValueService {
                     *max_bytes as usize,
                     self.scanned_slots(read).as_ref(),
                 )?;
-                Ok(Answer::Rows {
-                    rows: found.rows,
-                    complete: found.complete,
-                })
+                self.reads.work += found.work;
+                let (mut rows, mut next) = (found.rows, found.next);
+                // The router asks many groups at once. It gets a large row only by asking for it.
+                if let (ReadKind::Query(Query::Scan { .. }), [(key, row)]) = (&read.kind, &rows[..])
+                    && key != start
+                    && key.len() + row.value.len() > *max_bytes as usize
+                {
+                    next = rows.pop().map(|(key, _)| key);
+                }
+                Ok(Answer::Rows { rows, next })
             }
         })
     }
@@ -259,7 +273,9 @@ impl KeyValueService {
         let mut bytes = 0;
         for key in keys {
             let value = self.machine.get(&node.io.store, key)?;
-            bytes += value.as_ref().map_or(0, |v| v.value.len());
+            let size = value.as_ref().map_or(0, |v| v.value.len());
+            self.reads.work += 1 + size / 1024;
+            bytes += size;
             if bytes > MAX_BATCH_BYTES {
                 let reason =
                     format!("the values exceed the limit of {MAX_BATCH_BYTES} bytes; read fewer keys per request");

@@ -127,6 +127,7 @@ impl LeaderlessService {
             self.check(node, now)?;
         }
         if now.mono >= self.core.next_tick() {
+            self.core.share_thread(tick.replicas);
             self.step(node, now, Input::Tick)?;
         }
         self.tidy_moves(node)?;

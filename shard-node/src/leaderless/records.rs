@@ -56,18 +56,19 @@ impl Records {
     }
 
     /// Returns the records of a table from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
+    /// Deleted records have no value.
     pub(super) fn range<'a>(
         &self,
         store: &'a Store,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> + use<'a> {
+    ) -> impl Iterator<Item = Result<(Bytes, Option<Bytes>), StorageError>> + use<'a> {
         let end = match end {
             [] => state_range(self.group, self.generation, kind_of(table)).1,
             end => self.key(table, end.max(start)),
         };
-        let records = store.range(Space::State, &self.key(table, start), &end);
+        let records = store.records(Space::State, &self.key(table, start), &end);
         records.map(|record| record.map(|(key, value)| (key.slice(STATE_PREFIX..), value)))
     }
 

@@ -88,6 +88,8 @@ impl LeaderlessService {
 
     /// Reads all records of a table.
     pub(crate) fn table(&self, store: &Store, table: Table) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        self.records.range(store, table, &[], &[]).collect()
+        let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?));
+        let records = self.records.range(store, table, &[], &[]);
+        records.filter_map(|record| record.map(live).transpose()).collect()
     }
 }

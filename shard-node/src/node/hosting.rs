@@ -70,6 +70,9 @@ impl Node {
             return;
         }
         self.found.remove(&id);
+        if self.dropped.remove(&id) {
+            self.reset(id);
+        }
         self.leaving.remove(&id);
         let mut opener = Opener {
             cores: &self.cores,

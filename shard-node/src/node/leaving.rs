@@ -25,7 +25,7 @@
 use super::Node;
 use crate::event::Observation;
 use crate::leaderless::LeaderlessService;
-use crate::storage::{GroupStore, Kept};
+use crate::storage::{GroupStore, Kept, RemovalCursor};
 use fulcrum_common::map::ClusterMap;
 use fulcrum_replication::HardState;
 use fulcrum_types::{DataId, Epoch, GroupId, Member, Now};
@@ -151,8 +151,18 @@ impl Node {
     /// Begins to delete a group's data. Log and hard state are deleted immediately, and the rest incrementally. If the
     /// group is placed here again before the deletion ends, the leftover data must not be mistaken for the old
     /// replica's complete data (rule 5).
+    ///
+    /// A drop removes many groups at once, and each can have a long log. Only one of them begins per tick.
     pub(super) fn leave(&mut self, group: GroupId) {
-        self.leaving.insert(group);
+        if self.context.is_removed(group) && !self.leaving.is_empty() {
+            self.dropped.insert(group);
+        } else {
+            self.reset(group);
+        }
+    }
+
+    pub(super) fn reset(&mut self, group: GroupId) {
+        self.leaving.insert(group, RemovalCursor::default());
         self.certified.insert(group);
         if let Err(error) = GroupStore::reset(&mut self.context.io.store, group) {
             self.die(error.to_string());
@@ -161,7 +171,10 @@ impl Node {
 
     /// Deletes up to `sweep_records` records of a replica that is being removed from this node.
     pub(super) fn remove_leaving(&mut self) {
-        let Some(group) = self.leaving.first().copied() else {
+        if let Some(group) = self.dropped.pop_first() {
+            self.reset(group);
+        }
+        let Some((&group, cursor)) = self.leaving.iter_mut().next() else {
             return;
         };
         let goes_on = self
@@ -171,7 +184,7 @@ impl Node {
             .is_some_and(|map| map.groups().contains_key(&group) || map.may_be_unreadable(group));
         let kept = if goes_on { Kept::Certificates } else { Kept::Nothing };
         let most = self.context.settings.sweep_records;
-        match GroupStore::remove(&mut self.context.io.store, group, most, kept) {
+        match GroupStore::remove(&mut self.context.io.store, group, cursor, most, kept) {
             Ok(true) => {
                 self.leaving.remove(&group);
                 if !goes_on {

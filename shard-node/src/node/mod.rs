@@ -43,7 +43,7 @@ pub use status::{GroupStatus, NodeStatus, TransactionsStatus, Unfinished};
 use crate::event::{Event, Output, RequestId};
 use crate::kv::{Forgotten, Tick};
 use crate::log::ReplicaFault;
-use crate::storage::{BatchDone, BatchId, Durability, Space, StorageError, Store};
+use crate::storage::{BatchDone, BatchId, Durability, RemovalCursor, Space, StorageError, Store};
 use disk_version::DiskVersion;
 use fulcrum_replication::ordered::{Body, OrderedReplica};
 use fulcrum_replication::{Input, Message, Options, Replica, Restored};
@@ -78,7 +78,9 @@ pub struct Node {
     /// Groups that the cluster map places elsewhere but that still need their replica on this node.
     retained: BTreeSet<GroupId>,
     /// Groups whose data is being deleted incrementally.
-    leaving: BTreeSet<GroupId>,
+    leaving: BTreeMap<GroupId, RemovalCursor>,
+    /// Groups of dropped keyspaces whose deletion has not begun.
+    dropped: BTreeSet<GroupId>,
     cores: Cores,
     entropy: Box<dyn FnMut() -> u64 + Send>,
     clean: bool,
@@ -125,7 +127,8 @@ impl Node {
             found,
             certified,
             retained: BTreeSet::new(),
-            leaving: BTreeSet::new(),
+            leaving: BTreeMap::new(),
+            dropped: BTreeSet::new(),
             cores,
             entropy: Box::new(entropy),
             clean: boot.clean,

@@ -80,13 +80,26 @@ pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 /// Records in key order.
 pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
+/// Records in key order, including deleted ones, which have no value.
+pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Option<Bytes>), StorageError>> + 'a>;
+
 /// Reads from the store or from a snapshot of it.
 pub trait Reader {
     /// Returns the value of a key.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
+    /// Like [`Reader::range`], but also returns the deleted records that it passes, so that the caller can limit its
+    /// work. The deleted records differ between replicas, so they must not affect replicated state.
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a>;
+
     /// Returns the records from `start` (inclusive) to `end` (exclusive), in key order. An empty `end` means no end.
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a>;
+    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+        let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?));
+        Box::new(
+            self.records(space, start, end)
+                .filter_map(move |record| record.map(live).transpose()),
+        )
+    }
 }
 
 /// A storage engine. It writes one batch at a time and reports each completed batch to the notifier that it was opened

@@ -1,7 +1,7 @@
 //! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
 //! durable.
 
-use super::backend::{RangeIter, Reader, Space};
+use super::backend::{Reader, RecordIter, Space};
 use super::changes::{Changes, group_of};
 use super::error::StorageError;
 use bytes::Bytes;
@@ -166,7 +166,7 @@ impl Batch {
     }
 
     /// Returns the records of `below` with this batch's changes applied.
-    fn over<'a>(&'a self, space: Space, start: &[u8], end: &[u8], below: RangeIter<'a>) -> RangeIter<'a> {
+    fn over<'a>(&'a self, space: Space, start: &[u8], end: &[u8], below: RecordIter<'a>) -> RecordIter<'a> {
         let mut changes = self.range(space, start, end).peekable();
         if changes.peek().is_none() {
             return below;
@@ -193,14 +193,14 @@ pub(super) fn get_through<'a, R: Reader + ?Sized>(
 }
 
 /// Returns the records of `below` with the changes of `batches` applied. `batches` must be ordered newest first.
-pub(super) fn range_through<'a, R: Reader + ?Sized>(
+pub(super) fn records_through<'a, R: Reader + ?Sized>(
     batches: impl DoubleEndedIterator<Item = &'a Batch>,
     below: &'a R,
     space: Space,
     start: &[u8],
     end: &[u8],
-) -> RangeIter<'a> {
-    batches.rfold(below.range(space, start, end), |records, batch| {
+) -> RecordIter<'a> {
+    batches.rfold(below.records(space, start, end), |records, batch| {
         batch.over(space, start, end, records)
     })
 }
@@ -209,29 +209,24 @@ type Range<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
 
 struct Merge<'a> {
     changes: Peekable<Range<'a>>,
-    below: Peekable<RangeIter<'a>>,
+    below: Peekable<RecordIter<'a>>,
 }
 
 impl Iterator for Merge<'_> {
-    type Item = Result<(Bytes, Bytes), StorageError>;
+    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let Some((changed, _)) = self.changes.peek() else {
-                return self.below.next();
-            };
-            match self.below.peek() {
-                Some(Err(_)) => return self.below.next(),
-                Some(Ok((key, _))) if key < changed => return self.below.next(),
-                Some(Ok((key, _))) if key == changed => {
-                    self.below.next();
-                }
-                _ => {}
+        let Some((changed, _)) = self.changes.peek() else {
+            return self.below.next();
+        };
+        match self.below.peek() {
+            Some(Err(_)) => return self.below.next(),
+            Some(Ok((key, _))) if key < changed => return self.below.next(),
+            Some(Ok((key, _))) if key == changed => {
+                self.below.next();
             }
-            // A removal yields no record. The code above has already skipped the removed record in `below`.
-            if let Some((key, Some(value))) = self.changes.next() {
-                return Some(Ok((key, value)));
-            }
+            _ => {}
         }
+        self.changes.next().map(Ok)
     }
 }

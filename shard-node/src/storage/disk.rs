@@ -8,8 +8,8 @@
 //! the changes of a running checkpoint, and the tables. The event loop owns the in-memory changes, so reading them
 //! needs no lock.
 
-use super::backend::{Backend, BatchId, Notifier, RangeIter, Reader, Space};
-use super::batch::{Batch, get_through, range_through};
+use super::backend::{Backend, BatchId, Notifier, Reader, RecordIter, Space};
+use super::batch::{Batch, get_through, records_through};
 use super::directory::{DataDirectoryOwner, Directory};
 use super::engine::{Engine, PinnedTables};
 use super::error::StorageError;
@@ -158,8 +158,8 @@ impl Reader for DiskBackend {
         get_through(self.layers(), &*self.engine, space, key)
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        range_through(self.layers(), &*self.engine, space, start, end)
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        records_through(self.layers(), &*self.engine, space, start, end)
     }
 }
 
@@ -175,7 +175,7 @@ impl Reader for DiskSnapshot {
         get_through(self.layers.iter(), &self.tables, space, key)
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        range_through(self.layers.iter(), &self.tables, space, start, end)
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        records_through(self.layers.iter(), &self.tables, space, start, end)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The trees receive data only from checkpoints, as finished tables. Their memtables stay empty.
 
-use super::backend::{RangeIter, Reader, Space};
+use super::backend::{Reader, RecordIter, Space};
 use super::batch::Batch;
 use super::checkpoint::Checkpoint;
 use super::directory::{Directory, is_full};
@@ -14,8 +14,10 @@ use bytes::Bytes;
 use fulcrum_common::open_files;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::CompressionPolicy;
-use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard};
-use lsm_tree::{SeqNo, SequenceNumberCounter};
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
+use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable};
+use lsm_tree::{SeqNo, SequenceNumberCounter, Slice, Table};
 use std::any::Any;
 use std::io;
 use std::ops::Bound;
@@ -171,7 +173,8 @@ impl Engine {
         pinned.retain(|at| at.strong_count() > 0);
         pinned.push(Arc::downgrade(&at));
         let engine = self.clone();
-        PinnedTables { engine, at }
+        let runs = Space::ALL.map(|space| self.runs(space, &[], &[]));
+        PinnedTables { runs, engine, at }
     }
 
     /// Returns the lowest sequence number at which a current or future snapshot reads.
@@ -186,11 +189,32 @@ impl Engine {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    fn range_at<'a>(&'a self, space: Space, start: &[u8], end: &[u8], at: SeqNo) -> RangeIter<'a> {
-        let records = self.tree(space).range::<&[u8], _>(bounds(start, end), at, None);
-        Box::new(records.map(|record| {
-            let (key, value) = record.into_inner().map_err(|error| self.failure(&error))?;
-            Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+    /// Returns the current tables that overlap a range. The tables of one run are in key order and disjoint.
+    fn runs(&self, space: Space, start: &[u8], end: &[u8]) -> Vec<Vec<Table>> {
+        let version = self.tree(space).current_version();
+        let runs = version.iter_levels().flat_map(|level| level.iter());
+        runs.map(|run| overlapping(run, start, end)).collect()
+    }
+
+    /// Merges runs of tables. The tree's own iterator hides tombstones, so one of its steps can take any time.
+    fn records_of<'a>(&'a self, runs: Vec<Vec<Table>>, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        let (lower, upper) = bounds(start, end);
+        let range = (lower.map(Slice::from), upper.map(Slice::from));
+        let read_run = |run: Vec<Table>| {
+            let range = range.clone();
+            // The iterator must own its table, because dropping the last reference to a table deletes the file.
+            run.into_iter().flat_map(move |table| {
+                table.range(range.clone()).inspect(move |_| {
+                    let _owned = &table;
+                })
+            })
+        };
+        let runs = runs.into_iter().filter(|run| !run.is_empty());
+        let newest = MvccStream::new(Merger::new(runs.map(read_run).collect()));
+        Box::new(newest.map(|record| {
+            let record = record.map_err(|error| self.failure(&error))?;
+            let value = (!record.is_tombstone()).then(|| Bytes::copy_from_slice(&record.value));
+            Ok((Bytes::copy_from_slice(&record.key.user_key), value))
         }))
     }
 
@@ -227,13 +251,14 @@ impl Reader for Engine {
         self.get_at(space, key, SeqNo::MAX)
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        self.range_at(space, start, end, SeqNo::MAX)
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        self.records_of(self.runs(space, start, end), start, end)
     }
 }
 
 /// The tables at one moment. Their files stay on disk while this value exists.
 pub(super) struct PinnedTables {
+    runs: [Vec<Vec<Table>>; Space::ALL.len()],
     engine: Arc<Engine>,
     at: Arc<SeqNo>,
 }
@@ -243,9 +268,17 @@ impl Reader for PinnedTables {
         self.engine.get_at(space, key, *self.at)
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        self.engine.range_at(space, start, end, *self.at)
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        let runs = self.runs[space as usize].iter().map(|run| overlapping(run, start, end));
+        self.engine.records_of(runs.collect(), start, end)
     }
+}
+
+/// Returns the tables of a run that overlap a range.
+fn overlapping(run: &[Table], start: &[u8], end: &[u8]) -> Vec<Table> {
+    let first = run.partition_point(|table| &table.metadata.key_range.max()[..] < start);
+    let begins_within = |table: &&Table| end.is_empty() || &table.metadata.key_range.min()[..] < end;
+    run[first..].iter().take_while(begins_within).cloned().collect()
 }
 
 fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {

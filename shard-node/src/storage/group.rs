@@ -53,6 +53,14 @@ pub enum Kept {
     Nothing,
 }
 
+/// Where [`GroupStore::remove`] continues.
+#[derive(Debug, Default)]
+pub struct RemovalCursor {
+    /// Number of spaces that are finished.
+    spaces: usize,
+    key: Option<Bytes>,
+}
+
 /// One group's storage.
 #[derive(Debug)]
 pub struct GroupStore {
@@ -65,8 +73,8 @@ pub struct GroupStore {
     /// Entries before the base, kept for watches.
     pub(super) watch_backlog: WatchBacklog,
     staging: Option<Staging>,
-    /// Whether records of old generations may still exist.
-    leftovers: bool,
+    /// The key from which records of old generations may still exist.
+    leftovers: Option<Bytes>,
 }
 
 impl GroupStore {
@@ -110,7 +118,9 @@ impl GroupStore {
         }
         let newest = newest_generation(store, group)?;
         let fresh = newest.map_or(generation, |n| n.max(generation)).next();
-        let leftovers = oldest_except(store, group, &[Some(generation)])?.is_some();
+        let is_alone = |found: Option<Generation>| found.is_none_or(|found| found == generation);
+        let is_tidy = is_alone(newest) && is_alone(generation_from(store, group, Generation::default())?);
+        let leftovers = (!is_tidy).then(Bytes::new);
         let kept_after = log
             .first()
             .map_or(base.position.index, |first| first.prev().min(base.position.index));
@@ -152,7 +162,7 @@ impl GroupStore {
         let fresh = newest_generation(store, group)?.unwrap_or_default().max(current).next();
         let (start, end) = group_range(group);
         for space in [Space::Log, Space::Meta] {
-            delete_range(store, space, &start, &end, usize::MAX)?;
+            delete_range(store, space, &start, &end, &mut { usize::MAX })?;
         }
         let mut storage = GroupStore {
             group,
@@ -162,7 +172,7 @@ impl GroupStore {
             log: Log::empty(group, Index::ZERO),
             watch_backlog: WatchBacklog::new(Index::ZERO, Index::ZERO, &[]),
             staging: None,
-            leftovers: true,
+            leftovers: Some(Bytes::new()),
         };
         storage.put_generation(store, fresh);
         let (start, _) = group_range(group);
@@ -178,8 +188,14 @@ impl GroupStore {
 
     /// Removes all records of a group, except those that `kept` names.
     ///
-    /// Each call deletes at most `most` records per space. Repeat the call until it returns true.
-    pub fn remove(store: &mut Store, group: GroupId, most: usize, kept: Kept) -> Result<bool, StorageError> {
+    /// Each call deletes at most `most` records. Repeat the call with the same cursor until it returns true.
+    pub fn remove(
+        store: &mut Store,
+        group: GroupId,
+        cursor: &mut RemovalCursor,
+        mut most: usize,
+        kept: Kept,
+    ) -> Result<bool, StorageError> {
         if store.is_discarding(group) {
             return Ok(false);
         }
@@ -188,10 +204,15 @@ impl GroupStore {
         let (start, end) = group_range(group);
         let goes = |space: &Space| *space != Space::Certificates || kept == Kept::Nothing;
         let spaces = [Space::State, Space::Log, Space::Certificates, Space::Meta];
-        for space in spaces.into_iter().filter(goes) {
-            if delete_range(store, space, &start, &end, most)? >= most {
+        while let Some(space) = spaces.get(cursor.spaces) {
+            let from = cursor.key.take().unwrap_or_else(|| start.clone());
+            if goes(space) {
+                cursor.key = delete_range(store, *space, &from, &end, &mut most)?;
+            }
+            if cursor.key.is_some() {
                 return Ok(false);
             }
+            cursor.spaces += 1;
         }
         store.removed();
         Ok(true)
@@ -344,7 +365,7 @@ impl GroupStore {
         self.set_base(store, base);
         self.put_generation(store, generation);
         self.note_applied(store, base.position.index);
-        self.leftovers = true;
+        self.leftovers = Some(Bytes::new());
         Ok(())
     }
 
@@ -381,7 +402,9 @@ impl GroupStore {
         chunk: &SnapshotChunk,
     ) -> Result<(), StorageError> {
         if chunk.number == 0 {
-            self.leftovers |= self.staging.is_some();
+            if self.staging.is_some() {
+                self.leftovers = Some(Bytes::new());
+            }
             self.staging = Some(Staging::new(transfer, self.take_fresh()));
         }
         match &mut self.staging {
@@ -396,28 +419,30 @@ impl GroupStore {
     /// Whether records of old generations or cancelled snapshots may still exist.
     #[must_use]
     pub fn has_leftovers(&self) -> bool {
-        self.leftovers
+        self.leftovers.is_some()
     }
 
     /// Removes up to `most` records of old generations and cancelled snapshots. Returns whether more may be left.
-    pub fn sweep(&mut self, store: &mut Store, most: usize) -> Result<bool, StorageError> {
-        if !self.leftovers {
+    pub fn sweep(&mut self, store: &mut Store, mut most: usize) -> Result<bool, StorageError> {
+        let Some(cursor) = self.leftovers.clone() else {
             return Ok(false);
-        }
+        };
         if store.is_discarding(self.group) {
             return Ok(true);
         }
-        let staged = self.staging.as_ref().map(Staging::generation);
-        let mut left = most;
-        while left > 0 {
-            let Some(generation) = oldest_except(store, self.group, &[Some(self.generation), staged])? else {
-                self.leftovers = false;
-                return Ok(false);
-            };
-            let (start, end) = generation_range(self.group, generation);
-            left -= delete_range(store, Space::State, &start, &end, left)?;
+        let (start, end) = group_range(self.group);
+        let staged = self.staging.as_ref().map_or(self.generation, Staging::generation);
+        let kept = [self.generation.min(staged), self.generation.max(staged)];
+        let kept = kept.into_iter().map(|kept| generation_range(self.group, kept));
+        let mut from = cursor.max(start);
+        for (until, after) in kept.chain([(end.clone(), end)]) {
+            self.leftovers = delete_range(store, Space::State, &from, &until, &mut most)?;
+            if self.leftovers.is_some() {
+                return Ok(true);
+            }
+            from = from.max(after);
         }
-        Ok(true)
+        Ok(false)
     }
 }
 
@@ -444,17 +469,29 @@ fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError 
     }
 }
 
-fn delete_range(store: &mut Store, space: Space, start: &[u8], end: &[u8], most: usize) -> Result<usize, StorageError> {
-    let doomed: Vec<Bytes> = store
-        .range(space, start, end)
-        .take(most)
-        .map(|r| r.map(|(key, _)| key))
-        .collect::<Result<_, _>>()?;
-    let count = doomed.len();
+/// Deletes records while `budget` lasts. Each record costs 1, also if it is deleted already. Returns the key at which
+/// to continue, or `None` if the range is finished.
+fn delete_range(
+    store: &mut Store,
+    space: Space,
+    start: &[u8],
+    end: &[u8],
+    budget: &mut usize,
+) -> Result<Option<Bytes>, StorageError> {
+    let (mut doomed, mut next) = (Vec::new(), None);
+    for record in store.records(space, start, end) {
+        let (key, value) = record?;
+        if *budget == 0 {
+            next = Some(key);
+            break;
+        }
+        *budget -= 1;
+        doomed.extend(value.map(|_| key));
+    }
     for key in doomed {
         store.delete(space, key);
     }
-    Ok(count)
+    Ok(next)
 }
 
 /// Returns the lowest generation at or above `from` that has records.
@@ -473,21 +510,6 @@ fn generation_from(store: &Store, group: GroupId, from: Generation) -> Result<Op
     }
     key.advance(8);
     Ok(Some(Generation(key.get_u32())))
-}
-
-fn oldest_except(
-    store: &Store,
-    group: GroupId,
-    kept: &[Option<Generation>],
-) -> Result<Option<Generation>, StorageError> {
-    let mut from = Generation::default();
-    while let Some(found) = generation_from(store, group, from)? {
-        if !kept.contains(&Some(found)) {
-            return Ok(Some(found));
-        }
-        from = found.next();
-    }
-    Ok(None)
 }
 
 fn newest_generation(store: &Store, group: GroupId) -> Result<Option<Generation>, StorageError> {

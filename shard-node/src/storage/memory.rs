@@ -4,7 +4,7 @@
 //! [`MemoryDisk::complete`], or at once on a disk from [`MemoryDisk::immediate`]. A crash rolls back unsynced batches.
 //! The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
 
-use super::backend::{Backend, BatchDone, BatchId, Notifier, RangeIter, Reader, Space};
+use super::backend::{Backend, BatchDone, BatchId, Notifier, Reader, RecordIter, Space};
 use super::batch::Batch;
 use super::error::StorageError;
 use super::log::record_of;
@@ -258,7 +258,7 @@ impl Reader for MemoryBackend {
         Ok(self.disk.lock().spaces[space as usize].get(key).cloned())
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
         let map = self.disk.lock().spaces[space as usize].clone();
         Box::new(MapRange::new(map, start, end))
     }
@@ -311,7 +311,7 @@ impl Reader for MemorySnapshot {
         Ok(self.spaces[space as usize].get(key).cloned())
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
         Box::new(MapRange::new(self.spaces[space as usize].clone(), start, end))
     }
 }
@@ -357,12 +357,12 @@ impl MapRange {
 }
 
 impl Iterator for MapRange {
-    type Item = Result<(Bytes, Bytes), StorageError>;
+    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.piece.is_empty() {
             self.refill();
         }
-        self.piece.pop_front().map(Ok)
+        self.piece.pop_front().map(|(key, value)| Ok((key, Some(value))))
     }
 }

@@ -25,7 +25,7 @@
 //! - [`Space::Certificates`] - entries that a failover lost.
 //!
 //! **Disk space.** Deleted records keep their disk space until the engine merges its tables. `reclaim` frees the space
-//! of removed groups.
+//! of removed groups. Until then, walks over the state jump over long runs of deleted records (`gaps`).
 //!
 //! **Damage.** A torn tail holds only unsynced data and is truncated. Any other missing or unreadable data is an error
 //! that names the damaged part. The `journal` module explains how to tell the two cases apart, and which damage goes
@@ -51,6 +51,7 @@ mod disk;
 mod disk_version;
 mod engine;
 mod error;
+mod gaps;
 mod group;
 mod history;
 mod journal;
@@ -72,14 +73,14 @@ mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub(crate) use applied::read_applied;
-pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, Space};
+pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, RecordIter, Space};
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
 pub use disk::{DiskBackend, DiskOptions};
 pub use disk_version::{disk_version, put_disk_version};
 pub use error::StorageError;
-pub use group::{GroupStore, Kept, LogBase, OpenedGroup};
+pub use group::{GroupStore, Kept, LogBase, OpenedGroup, RemovalCursor};
 pub use history::Noted;
 pub(crate) use keys::STATE_PREFIX;
 pub use keys::{Generation, StateKind, state_key, state_range};

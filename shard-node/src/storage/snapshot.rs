@@ -23,6 +23,9 @@ use fulcrum_types::GroupId;
 /// Approximate size of a part, in bytes.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 
+/// Maximum number of deleted records that one part skips. A part can therefore be empty.
+const DELETED_PER_PART: usize = 8_192;
+
 /// Reads a group's state part by part. It holds a store snapshot, so drop it when the transfer ends.
 pub struct SnapshotSource {
     snapshot: StoreSnapshot,
@@ -70,9 +73,17 @@ impl SnapshotSource {
         let Some(start) = self.next.take() else {
             return Ok(None);
         };
-        let mut content = BytesMut::new();
-        for record in self.snapshot.range(Space::State, &start, &self.end) {
+        let (mut content, mut deleted) = (BytesMut::new(), 0);
+        for record in self.snapshot.records(Space::State, &start, &self.end) {
             let (key, value) = record?;
+            if deleted == DELETED_PER_PART {
+                self.next = Some(key);
+                break;
+            }
+            let Some(value) = value else {
+                deleted += 1;
+                continue;
+            };
             let size = key.len() + value.len() + 8;
             if !content.is_empty() && content.len() + size > SNAPSHOT_PART_BYTES {
                 self.next = Some(key);

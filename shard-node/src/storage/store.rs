@@ -1,11 +1,13 @@
 //! The store of a node: the open batch and the batch in flight, both in memory, on top of a backend.
 
-use super::backend::{Backend, BatchId, Durability, RangeIter, Reader, Space};
-use super::batch::{Batch, get_through, range_through};
+use super::backend::{Backend, BatchId, Durability, Reader, RecordIter, Space};
+use super::batch::{Batch, get_through, records_through};
 use super::error::StorageError;
+use super::gaps::{Gaps, Walk};
 use super::reclaim::Discarded;
 use bytes::Bytes;
 use fulcrum_types::GroupId;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::Arc;
@@ -47,6 +49,10 @@ pub struct Store {
     removed_with: Option<BatchId>,
     /// Number of records added to loss certificates since the store was opened.
     certificate_writes: u64,
+    /// Ranges of the state that hold only deleted records.
+    deleted: RefCell<Gaps>,
+    /// Ranges of the state that hold no record which [`Store::visible`] returns.
+    hidden: RefCell<Gaps>,
 }
 
 impl Store {
@@ -66,6 +72,8 @@ impl Store {
             dead: Vec::new(),
             removed_with: None,
             certificate_writes: 0,
+            deleted: RefCell::default(),
+            hidden: RefCell::default(),
         }
     }
 
@@ -78,7 +86,37 @@ impl Store {
 
     /// Sets a value. Reads see it at once. It becomes durable with the batch that [`Store::require`] returns.
     pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
+        self.invalidate_gaps(space, &key);
         self.open.set(space, key, Some(value));
+    }
+
+    fn invalidate_gaps(&mut self, space: Space, key: &[u8]) {
+        if space == Space::State {
+            self.deleted.get_mut().invalidate(key);
+            self.hidden.get_mut().invalidate(key);
+        }
+    }
+
+    /// Like [`Reader::records`] of the state, but treats the records that `is_hidden` selects as deleted. The store
+    /// remembers where they are, so a hidden record must stay hidden until its key is put again.
+    pub fn visible<'a>(
+        &'a self,
+        start: &[u8],
+        end: &'a [u8],
+        is_hidden: impl Fn(&Bytes) -> bool + Copy + 'a,
+    ) -> RecordIter<'a> {
+        let hide = move |(key, value): (Bytes, Option<Bytes>)| (key, value.filter(|value| !is_hidden(value)));
+        Box::new(Walk::new(&self.hidden, start, move |from: &[u8]| -> RecordIter<'a> {
+            Box::new(
+                self.all_records(Space::State, from, end)
+                    .map(move |record| record.map(hide)),
+            )
+        }))
+    }
+
+    fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
+        records_through(once(&self.open).chain(flying), &*self.backend, space, start, end)
     }
 
     /// Sets a record of a loss certificate, and counts the write.
@@ -100,6 +138,7 @@ impl Store {
             !matches!(self.get(space, &key), Ok(Some(_))),
             "`put_new` was called for a key that has a value"
         );
+        self.invalidate_gaps(space, &key);
         self.open.set_new(space, key, value);
     }
 
@@ -230,8 +269,11 @@ impl Store {
     /// Whether a discard of the group's old state is scheduled or running. A discard only frees disk space. The caller
     /// must still delete the records, but only after this returns false.
     pub(super) fn is_discarding(&mut self, group: GroupId) -> bool {
-        self.dead
-            .retain(|dead| !dead.discarded.as_ref().is_some_and(Discarded::is_done));
+        let is_done = |dead: &mut DeadState| dead.discarded.as_ref().is_some_and(Discarded::is_done);
+        if self.dead.extract_if(.., is_done).count() > 0 {
+            // A discard can make deleted records reappear.
+            self.deleted.take();
+        }
         self.dead.iter().any(|dead| dead.group == group)
     }
 
@@ -285,9 +327,14 @@ impl Reader for Store {
         get_through(once(&self.open).chain(flying), &*self.backend, space, key)
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        range_through(once(&self.open).chain(flying), &*self.backend, space, start, end)
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        if space != Space::State {
+            return self.all_records(space, start, end);
+        }
+        let end = end.to_vec();
+        Box::new(Walk::new(&self.deleted, start, move |from: &[u8]| {
+            self.all_records(space, from, &end)
+        }))
     }
 }
 
@@ -308,8 +355,8 @@ impl Reader for StoreSnapshot {
         )
     }
 
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        range_through(
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
+        records_through(
             once(&self.open).chain(self.in_flight.as_deref()),
             &*self.backend,
             space,

@@ -42,10 +42,15 @@ pub(super) enum Garbage {
 }
 
 impl Core {
-    /// Maximum number of records that a tick processes for one kind of background work.
+    /// Maximum number of records that a tick processes for one kind of background work, on a thread with few replicas.
     pub(super) const CHORES_PER_TICK: usize = 2048;
     /// The same for a flush. It lets garbage collection keep up with any rate of writes.
     pub(super) const CHORES_PER_FLUSH: usize = 128;
+
+    /// Tells the core how many replicas share its thread. Above 4, each does less background work per tick.
+    pub fn share_thread(&mut self, replicas: usize) {
+        self.chores = (4 * Self::CHORES_PER_TICK / replicas.max(4)).max(Self::CHORES_PER_FLUSH);
+    }
 
     pub(super) fn begin_era(&mut self, wall_ms: u64) {
         let last = self.state.era.max(self.state.awaited);
@@ -278,7 +283,7 @@ impl Core {
     }
 
     pub(super) fn discard_page(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
-        let limit = 8 * Self::CHORES_PER_TICK;
+        let limit = 8 * self.chores;
         let (tasks, more_tasks) = step.records(Table::Tasks, (&[], &[]), limit, CHORE_BYTES)?;
         tasks
             .iter()

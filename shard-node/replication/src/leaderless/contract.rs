@@ -120,7 +120,7 @@ impl fmt::Display for Fault {
 impl std::error::Error for Fault {}
 
 /// Receives the records of a scan. It returns whether the scan continues.
-pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], Option<Bytes>) -> bool;
 
 /// The stored state of one replica. A change is only staged, and is readable at once.
 ///
@@ -133,6 +133,7 @@ pub trait Store {
     fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault>;
 
     /// Visits the records from `start` (inclusive) to `end` (exclusive) in order. An empty `end` means no end.
+    /// It may also visit deleted records, without a value.
     ///
     /// # Errors
     /// The store cannot read.

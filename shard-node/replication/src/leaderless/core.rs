@@ -80,6 +80,8 @@ pub struct Core {
     pub(super) scrub: Option<Scrub>,
     /// The next key to remove while the replica discards its data.
     pub(super) discard_from: Bytes,
+    /// Maximum number of records that a tick processes for one kind of background work.
+    pub(super) chores: usize,
     /// No timed task is due before this wall clock reading.
     pub(super) next_task_ms: u64,
     pub(super) counts: Counts,
@@ -119,6 +121,7 @@ impl Core {
             transfer: None,
             scrub: None,
             discard_from: Bytes::new(),
+            chores: Self::CHORES_PER_TICK,
             next_task_ms: 0,
             counts: Counts::default(),
             #[cfg(feature = "planted-bugs")]
@@ -257,7 +260,7 @@ impl Core {
         }
         self.tick_repair(step)?;
         self.tick_scrub(step)?;
-        self.collect(step, Self::CHORES_PER_TICK)
+        self.collect(step, self.chores)
     }
 
     fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {

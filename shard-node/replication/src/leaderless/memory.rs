@@ -31,7 +31,7 @@ impl Store for MemoryStore {
             .table(table)
             .range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
         for (key, value) in records.take_while(|(key, _)| end.is_empty() || key.as_slice() < end) {
-            if !visit(key, value.clone()) {
+            if !visit(key, Some(value.clone())) {
                 break;
             }
         }

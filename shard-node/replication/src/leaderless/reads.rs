@@ -21,8 +21,8 @@ use std::time::Duration;
 const GET_BYTES: usize = 8 * 1024 * 1024;
 /// One round of a scan examines this many records more than it may return, because some have no value.
 const SKIPPED_RECORDS: usize = 64;
-/// A scan that has skipped so many records in one step continues with the next tick. Other groups share the thread.
-const SKIPPED_PER_STEP: usize = 8192;
+/// The same for the second round, which follows if the first found no row. There is no third round.
+const SKIPPED_IN_SECOND_ROUND: usize = 512;
 
 /// The response to a read as the local store gave it at one moment.
 #[derive(Debug)]
@@ -54,6 +54,8 @@ pub(super) struct PendingRead {
     bases: VersionVector,
     /// A scan ends before this key, because the page of a responder ended there.
     cut: Option<Bytes>,
+    /// How many records a round of a scan examines beyond its limit.
+    skips: usize,
     /// The writes that the response depends on.
     clock: VersionVector,
     /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
@@ -78,7 +80,6 @@ impl PendingRead {
 enum Next {
     Peers,
     Disk(WriteId),
-    Tick,
     Done(Result<Reply, RequestError>),
 }
 
@@ -100,6 +101,7 @@ impl Core {
             responders: Vec::new(),
             bases: VersionVector::new(),
             cut: None,
+            skips: SKIPPED_RECORDS,
             clock: VersionVector::new(),
             missing: Vec::new(),
             sought: Vec::new(),
@@ -136,7 +138,6 @@ impl Core {
                 return Ok(());
             }
             Next::Disk(write) => self.reads_after.push((write, id)),
-            Next::Tick => {}
             Next::Peers if read.asked.is_some_and(|at| now.since(at) < self.options.retry_after) => {}
             Next::Peers => {
                 if read.asked.is_none() {
@@ -161,11 +162,6 @@ impl Core {
         if now >= read.deadline {
             return Ok(Next::Done(Err(RequestError::DeadlineExceeded)));
         }
-        let page = match read.request.query {
-            Query::Scan { limit, .. } => limit as usize + SKIPPED_RECORDS,
-            _ => 0,
-        };
-        let mut skipped = 0;
         loop {
             let required = match self.required(step.now, read) {
                 Ok(Some(required)) => required,
@@ -179,7 +175,6 @@ impl Core {
             };
             let draft = match read.draft.take() {
                 Some(draft) => draft,
-                None if skipped >= SKIPPED_PER_STEP => return Ok(Next::Tick),
                 None => match self.draft(step, read)? {
                     Some(Ok(draft)) if read.lacks_sibling() => {
                         read.draft = Some(draft);
@@ -187,10 +182,7 @@ impl Core {
                     }
                     Some(Ok(draft)) => draft,
                     Some(Err(error)) => return Ok(Next::Done(Err(error))),
-                    None => {
-                        skipped += page;
-                        continue;
-                    }
+                    None => continue,
                 },
             };
             if draft.after <= self.disk.persisted {
@@ -358,16 +350,16 @@ impl Core {
             (*limit as usize).max(1),
             (&start[..], &read.cut.as_ref().unwrap_or(end)[..]),
         );
-        let (records, next) = step.records(Table::Objects, range, limit + SKIPPED_RECORDS, *max_bytes as usize)?;
-        let (mut rows, mut next) = (Vec::new(), next.or_else(|| read.cut.clone()));
+        let (records, next) = step.records(Table::Objects, range, limit + read.skips, *max_bytes as usize)?;
+        let (mut rows, next) = (Vec::new(), next.or_else(|| read.cut.clone()));
         for (key, record) in records {
             let slots = read.request.slots.as_deref();
             if slots.is_some_and(|slots| !slots.contains(step.store.slot_of(&key))) {
                 continue;
             }
-            if rows.len() == limit {
-                next = Some(key);
-                break;
+            // The router asks many groups at once. It gets a large row only by asking for it.
+            if rows.len() == limit || (record.len() > *max_bytes as usize && key != *start) {
+                return Ok(Some(Answer::ObjectRows { rows, next: Some(key) }));
             }
             let object = decode_stored(&record)?;
             read.missing.extend(object.unseen());
@@ -376,11 +368,13 @@ impl Core {
                 rows.push((key, siblings));
             }
         }
-        let complete = next.is_none();
-        let Some(next) = next.filter(|_| rows.is_empty()) else {
-            return Ok(Some(Answer::ObjectRows { rows, complete }));
+        let Some(next) = next
+            .clone()
+            .filter(|_| rows.is_empty() && read.skips == SKIPPED_RECORDS)
+        else {
+            return Ok(Some(Answer::ObjectRows { rows, next }));
         };
-        *start = next;
+        (*start, read.skips) = (next, SKIPPED_IN_SECOND_ROUND);
         (read.asked, read.cut, read.bases) = (None, None, VersionVector::new());
         read.responders.clear();
         read.level_since = step.now.mono;
@@ -432,7 +426,7 @@ impl Core {
                 id,
                 start: start.clone(),
                 end: end.clone(),
-                limit: *limit as usize + SKIPPED_RECORDS,
+                limit: *limit as usize + read.skips,
                 max_bytes: *max_bytes as usize,
                 checksum: None,
                 is_repair: false,

@@ -15,6 +15,8 @@ use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector
 pub(super) const STATE_KEY: &[u8] = b"s";
 /// Maximum number of dots in one record of the dot index.
 pub(super) const RUN_LENGTH: usize = 256;
+/// Maximum number of deleted records that one read of objects skips.
+const DELETED_MAX: usize = 2048;
 /// Size of an encoded dot in a key.
 pub(super) const DOT_BYTES: usize = 16;
 /// Prefix in [`Table::Tasks`] of a time and a key that has garbage at that time.
@@ -166,7 +168,8 @@ pub(super) struct Loaded {
 pub(super) type Records = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
 impl Step<'_> {
-    /// Reads up to `limit` records of about `max_bytes` in total, and at least one.
+    /// Reads up to `limit` records of about `max_bytes` in total, and at least one. A read of objects also ends
+    /// after [`DELETED_MAX`] deleted records, so it can return none although the range has more.
     pub(super) fn records(
         &mut self,
         table: Table,
@@ -174,11 +177,16 @@ impl Step<'_> {
         limit: usize,
         max_bytes: usize,
     ) -> Result<Records, Fault> {
-        let (mut records, mut next, mut bytes) = (Vec::new(), None, 0);
+        let (mut records, mut next, mut bytes, mut deleted) = (Vec::new(), None, 0, 0);
         if !end.is_empty() && start >= end {
             return Ok((records, next));
         }
         self.store.scan(table, start, end, &mut |key, value| {
+            let Some(value) = value else {
+                deleted += usize::from(table == Table::Objects);
+                next = (deleted > DELETED_MAX).then(|| Bytes::copy_from_slice(key));
+                return next.is_none();
+            };
             bytes += key.len() + value.len();
             let key = Bytes::copy_from_slice(key);
             if !records.is_empty() && (records.len() >= limit || bytes > max_bytes) {

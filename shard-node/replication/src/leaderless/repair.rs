@@ -56,7 +56,7 @@ impl Core {
         self.tick_transfer(now);
         let is_catching_up = self.transfer.is_some();
         if self.state.has_unlisted && !is_catching_up {
-            self.list_postponed(step, Self::CHORES_PER_TICK)?;
+            self.list_postponed(step, self.chores)?;
         }
         Ok(())
     }
@@ -319,9 +319,9 @@ fn look_up(
     let (mut is_damaged, mut next) = (false, first);
     step.store
         .scan(Table::Dots, &dot_key(dot(first)), &end, &mut |name, record| {
-            if name.len() != DOT_BYTES {
+            let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
                 return true;
-            }
+            };
             let keys = Decoder::whole(&record, |from| from.list(Decoder::bytes));
             let Some((run_end, keys)) = dot_of(name).zip(keys) else {
                 is_damaged = true;

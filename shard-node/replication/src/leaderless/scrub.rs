@@ -60,7 +60,7 @@ impl Core {
             .is_none_or(|(_, sent, _)| now.since(*sent) >= self.options.silent_after)
         {
             let page_bytes = self.options.page_bytes;
-            let (records, next) = step.records(Table::Objects, (&scrub.start, &[]), PAGE_OBJECTS / 2, page_bytes)?;
+            let (records, next) = step.records(Table::Objects, (&scrub.start, &[]), self.chores, page_bytes)?;
             let fetch = Fetch {
                 id: self.next_id(),
                 start: scrub.start.clone(),

@@ -312,17 +312,15 @@ fn scan_merges_replicas_and_continues_past_many_tombstones() {
             max_bytes,
         };
         let answer = world.ask(C, ReadRequest::new(Level::Session, scan)).unwrap().answer;
-        let Answer::ObjectRows { rows, complete } = answer else {
+        let Answer::ObjectRows { rows, next } = answer else {
             panic!("{answer:?}")
         };
         found.extend(
             rows.iter()
                 .map(|(key, row)| (key.to_vec(), vec![row.values[0].value.clone()])),
         );
-        if complete {
-            break;
-        }
-        start = [&rows.last().unwrap().0[..], &[0]].concat().into();
+        let Some(next) = next else { break };
+        start = next;
     }
     assert_eq!(found.len(), 150);
     assert_eq!(found, Vec::from_iter(world.contents(B)));
@@ -560,5 +558,5 @@ fn scan_skips_many_tombstones_in_several_steps() {
     let id = world.read(A, ReadRequest::new(Level::Eventual, scan));
     assert!(!world.replies.contains_key(&id));
     let answer = world.wait(id).unwrap().answer;
-    assert!(matches!(answer, Answer::ObjectRows { rows, complete: true } if rows.len() == 1));
+    assert!(matches!(answer, Answer::ObjectRows { rows, next: None } if rows.len() == 1));
 }

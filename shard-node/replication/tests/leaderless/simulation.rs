@@ -471,8 +471,8 @@ fn delete_everything(world: &mut World, node: NodeId) -> Result<(), String> {
 fn rows(keys: std::ops::Range<usize>, answer: &Answer) -> Vec<(usize, Siblings)> {
     match answer {
         Answer::Objects(objects) => keys.zip(objects.iter().cloned()).collect(),
-        Answer::ObjectRows { rows, complete } => {
-            let is_covered = |key: &usize| *complete || rows.last().is_some_and(|(last, _)| name(*key) <= last);
+        Answer::ObjectRows { rows, next } => {
+            let is_covered = |key: &usize| next.as_ref().is_none_or(|next| name(*key) < next);
             let row = |key| {
                 rows.iter()
                     .find(|(other, _)| *other == name(key))

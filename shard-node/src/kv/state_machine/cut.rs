@@ -157,7 +157,7 @@ pub(crate) fn page(
     let range = |kind| {
         let from = state_key(group, generation, kind, start);
         let (_, to) = state_range(group, generation, kind);
-        state.range(Space::State, &from, &to).peekable()
+        state.records(Space::State, &from, &to).peekable()
     };
     let (mut values, mut intents) = (range(StateKind::Value), range(StateKind::Intent));
     let owned = Ownership::load(state, Place { group, generation })?.owned();
@@ -179,9 +179,9 @@ pub(crate) fn page(
         looked_at += 1;
         bytes += key.len();
         if value.as_ref() == Some(&key)
-            && let Some(found) = values.next().transpose()?
+            && let Some((_, Some(found))) = values.next().transpose()?
         {
-            let record = ValueRecord::decode(found.1).map_err(|e| damaged("value", e))?;
+            let record = ValueRecord::decode(found).map_err(|e| damaged("value", e))?;
             let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)));
             if let Some(versioned) = record.visible(at).filter(|_| is_owned) {
                 bytes += versioned.value.len();
@@ -189,16 +189,16 @@ pub(crate) fn page(
             }
         }
         if intent.as_ref() == Some(&key)
-            && let Some(found) = intents.next().transpose()?
+            && let Some((_, Some(found))) = intents.next().transpose()?
         {
-            bytes += found.1.len();
-            let read = super::transactions::pinned::intent(state, group, generation, at, key, found.1)?;
+            bytes += found.len();
+            let read = super::transactions::pinned::intent(state, group, generation, at, key, found)?;
             page.intents.push(read);
         }
     }
 }
 
-type Peeked<'a> = Option<&'a Result<(Bytes, Bytes), StorageError>>;
+type Peeked<'a> = Option<&'a Result<(Bytes, Option<Bytes>), StorageError>>;
 
 fn next_key(peeked: Peeked<'_>) -> Result<Option<Bytes>, StorageError> {
     match peeked {

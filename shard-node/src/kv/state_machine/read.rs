@@ -5,19 +5,29 @@ use super::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::Bytes;
 use fulcrum_types::{ReplicatedTime, SlotSet, Versioned};
+use std::cell::Cell;
 use xxhash_rust::xxh3::Xxh3;
 
 /// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
 /// hold a large partition that it does not serve. Reading all of it would block the event loop.
 const SEEK_AFTER: usize = 32;
 
+/// Maximum work that one scan spends on records that it does not return. A small record counts 1.
+const SKIPPED_MAX: usize = 2_048;
+/// Reading this many bytes is as much work as reading a small record.
+const BYTES_PER_RECORD: usize = 1_024;
+/// A seek is as much work as reading this many records.
+const SEEK_RECORDS: usize = 32;
+
 /// The result of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     /// Rows in key order.
     pub rows: Vec<(Bytes, Versioned)>,
-    /// Whether the scan reached the end of the range.
-    pub complete: bool,
+    /// The first key that the scan did not cover. `None` if it reached the end of the range.
+    pub next: Option<Bytes>,
+    /// The work of the scan. A small record counts 1.
+    pub work: usize,
 }
 
 impl StateMachine {
@@ -42,8 +52,8 @@ impl StateMachine {
 
     /// Returns the rows from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
     ///
-    /// It returns at most `limit` rows and approximately `max_bytes`. Unless `limit` is 0, it returns at least one row
-    /// if there is any. If `slots` is set, it skips the keys of other slots.
+    /// It returns at most `limit` rows and approximately `max_bytes`. The first row may be larger. If `slots` is set,
+    /// it skips the keys of other slots. It ends early, even without a row, if it has skipped many records.
     pub fn scan(
         &self,
         store: &Store,
@@ -60,36 +70,48 @@ impl StateMachine {
         } else {
             state_key(self.group, self.generation, StateKind::Value, end)
         };
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        let (mut records, mut skipped) = (store.range(Space::State, &from, &to), 0);
+        let (at, skipped) = (self.time(), Cell::new(0));
+        let skip = |work: usize| skipped.set(skipped.get() + work);
+        // Replicated time never goes back, so an expired value stays hidden.
+        let is_hidden = |value: &Bytes| {
+            let is_hidden = ValueRecord::decode(value.clone()).is_ok_and(|record| record.visible(at).is_none());
+            skip(usize::from(is_hidden) * value.len() / BYTES_PER_RECORD);
+            is_hidden
+        };
+        let (mut found, mut bytes, mut foreign) = (Rows::default(), 0, 0);
+        let mut records = store.visible(&from, &to, is_hidden);
         while let Some(record) = records.next() {
             let (key, value) = record?;
-            if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key[first.len()..]))) {
-                skipped += 1;
-                if let Some(next) = (skipped >= SEEK_AFTER)
-                    .then(|| self.after_partition(&key[first.len()..]))
-                    .flatten()
-                {
-                    (records, skipped) = (store.range(Space::State, &next.min(to.clone()), &to), 0);
-                }
-                continue;
-            }
-            skipped = 0;
-            let Some(found) = ValueRecord::decode(value)
-                .map_err(|e| damaged("value", e))?
-                .visible(self.time())
-            else {
-                continue;
-            };
             let key = key.slice(first.len()..);
-            bytes += key.len() + found.value.len();
-            if rows.len() == limit || (bytes > max_bytes && !rows.is_empty()) {
-                return Ok(Rows { rows, complete: false });
+            match value {
+                None => skip(1),
+                Some(value) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
+                    skip(1 + value.len() / BYTES_PER_RECORD);
+                    foreign += 1;
+                    if let Some(next) = (foreign >= SEEK_AFTER).then(|| self.after_partition(&key)).flatten() {
+                        skip(SEEK_RECORDS);
+                        (records, foreign) = (store.visible(&next, &to, is_hidden), 0);
+                    }
+                }
+                Some(value) => {
+                    let record = ValueRecord::decode(value).map_err(|e| damaged("value", e))?;
+                    let Some(row) = record.visible(at) else { continue };
+                    (bytes, foreign) = (bytes + key.len() + row.value.len(), 0);
+                    if found.rows.len() == limit || (bytes > max_bytes && !found.rows.is_empty()) {
+                        found.next = Some(key);
+                        break;
+                    }
+                    found.rows.push((key, row));
+                    continue;
+                }
             }
-            rows.push((key, found));
+            if skipped.get() >= SKIPPED_MAX {
+                found.next = Some([&key, &[0][..]].concat().into());
+                break;
+            }
         }
-        Ok(Rows { rows, complete: true })
+        found.work = SEEK_RECORDS + skipped.get() + found.rows.len() + bytes / BYTES_PER_RECORD;
+        Ok(found)
     }
 
     /// Returns the first state key after all keys that begin like `key`, up to the end of its partition key. All these

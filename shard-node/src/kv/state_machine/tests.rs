@@ -319,18 +319,49 @@ fn scans_return_rows_in_order_and_within_their_limits() {
     };
     let keys = |rows: &Rows| rows.rows.iter().map(|(k, _)| k.clone()).collect::<Vec<_>>();
     assert_eq!(
-        (keys(&scan(10, 1000)), scan(10, 1000).complete),
+        (keys(&scan(10, 1000)), scan(10, 1000).next.is_none()),
         (vec!["a".into(), "c".into()], true)
     );
     assert_eq!(
-        (keys(&scan(1, 1000)), scan(1, 1000).complete),
+        (keys(&scan(1, 1000)), scan(1, 1000).next.is_none()),
         (vec!["a".into()], false)
     );
-    assert_eq!((keys(&scan(10, 5)), scan(10, 5).complete), (vec!["a".into()], false));
+    assert_eq!(
+        (keys(&scan(10, 5)), scan(10, 5).next.is_none()),
+        (vec!["a".into()], false)
+    );
     assert_eq!(
         keys(&bench.machine.scan(&bench.store, b"", b"", 10, 1000, None).unwrap()),
         ["a", "c", "d"]
     );
+}
+
+#[test]
+fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
+    let mut bench = Bench::new(Limits::default());
+    let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
+    let dead = |number| WriteOp {
+        key: key(number),
+        ..[delete(""), put_for("", "v", 5)][number as usize % 2].clone()
+    };
+    bench.apply(1, writes(None, (0..10_000).map(dead).collect())).unwrap();
+    bench.write(10, None, put("last", "v"));
+    let first_row = |bench: &Bench| {
+        let (mut start, mut work) = (Bytes::new(), 0);
+        loop {
+            let page = bench.machine.scan(&bench.store, &start, b"", 1, 1000, None).unwrap();
+            assert!(page.work < 2_500, "one page took {}", page.work);
+            work += page.work;
+            match page.rows.first() {
+                Some((key, _)) => return (key.clone(), work),
+                None => start = page.next.unwrap(),
+            }
+        }
+    };
+    assert!(matches!(first_row(&bench), (found, 10_000..) if found == "last"));
+    assert!(matches!(first_row(&bench), (found, ..1_000) if found == "last"));
+    bench.write(10, None, WriteOp::new(key(7_000), Mutation::put("again")));
+    assert!(matches!(first_row(&bench), (found, ..2_000) if found == key(7_000)));
 }
 
 /// Compares a state machine that is reopened after every write with one that is not. Both must stay equal, including

@@ -140,6 +140,10 @@ impl LeaderlessService {
                 selection.next = Some(key);
                 break;
             }
+            let Some(object) = object else {
+                budget.skip(key.len());
+                continue;
+            };
             selection.examined += 1;
             if slots.contains(self.keyspace.slot_of(&key)) {
                 budget.take(key.len() + object.len());

@@ -234,3 +234,26 @@ fn a_waiting_read_fails_at_its_deadline_unless_it_was_cancelled() {
     bench.iterate(1001);
     assert_eq!(bench.replies(), [(1, Err(RequestError::DeadlineExceeded))]);
 }
+
+#[test]
+fn reads_that_become_due_together_are_spread_over_iterations() {
+    let mut bench = bench(Mode::Sync);
+    bench.script(answering(|_, _| Permitted::Permit(permit(2, None))));
+    let query = Query::get(vec!["a".into(); 1_000]);
+    for id in 1..=30 {
+        bench.ask(
+            1,
+            id,
+            Operation::Read(ReadRequest::new(Level::Linearizable, query.clone())),
+        );
+    }
+    let commit = Effect::Commit { through: Index(2) };
+    bench.begin_effects(2, vec![append(2, 1, 2, &[put("a", "2")]), commit]);
+    let mut answered = Vec::new();
+    while answered.iter().sum::<usize>() < 30 {
+        let has_more = bench.node.end_iteration(at(2), &mut bench.out);
+        answered.push(bench.replies().iter().filter(|(_, reply)| reply.is_ok()).count());
+        assert!(has_more || answered.iter().sum::<usize>() == 30, "{answered:?}");
+    }
+    assert_eq!(answered, [5; 6]);
+}

@@ -516,7 +516,8 @@ fn dropping_the_state_stores_the_hard_state() {
     let opened = GroupStore::open(&store, GROUP).unwrap();
     assert_eq!(opened.hard_state.map(|h| h.epoch), Some(Epoch(4)));
     assert!(opened.log.is_empty());
-    while !GroupStore::remove(&mut store, GROUP, 7, Kept::Nothing).unwrap() {}
+    let mut cursor = Default::default();
+    while !GroupStore::remove(&mut store, GROUP, &mut cursor, 7, Kept::Nothing).unwrap() {}
     settle(&mut store, &disk);
     assert!(Space::ALL.iter().all(|space| disk.dump(*space).is_empty()));
 }

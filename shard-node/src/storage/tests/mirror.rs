@@ -72,7 +72,7 @@ fn same_range<'a>(
     space: Space,
     start: &[u8],
     end: &[u8],
-) -> RangeIter<'a> {
+) -> RecordIter<'a> {
     let mut memory = memory.range(space, start, end);
     let compared = disk
         .range(space, start, end)
@@ -82,14 +82,14 @@ fn same_range<'a>(
             assert_eq!(record, memory.next());
             record
         });
-    Box::new(compared)
+    Box::new(compared.map(|record| record.map(|(key, value)| (key, Some(value)))))
 }
 
 impl Reader for Mirror {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         same_get(&self.disk, &self.memory, space, key)
     }
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
         same_range(&self.disk, &self.memory, space, start, end)
     }
 }
@@ -98,7 +98,7 @@ impl Reader for MirrorView {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         same_get(&*self.disk, &*self.memory, space, key)
     }
-    fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
+    fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
         same_range(&*self.disk, &*self.memory, space, start, end)
     }
 }

@@ -4,6 +4,7 @@ mod batch;
 mod checkpoint;
 mod crash;
 mod damage;
+mod deleted;
 mod files;
 mod full;
 mod group;

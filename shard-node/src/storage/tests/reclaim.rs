@@ -150,7 +150,8 @@ fn the_journal_stays_within_its_size_limit() {
 
 fn remove(store: &mut Store, done: &Receiver<BatchDone>) {
     GroupStore::reset(store, GONE).unwrap();
-    while !GroupStore::remove(store, GONE, 100, Kept::Nothing).unwrap() {
+    let mut cursor = Default::default();
+    while !GroupStore::remove(store, GONE, &mut cursor, 100, Kept::Nothing).unwrap() {
         settle(store, done);
     }
     settle(store, done);

@@ -338,8 +338,8 @@ impl World {
                 let mut both = keys.iter().zip(objects);
                 both.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
-            (Wish::Scan(limit, level), Answer::ObjectRows { rows, complete }, _) if rows.len() <= *limit as usize => {
-                let objects = self.scanned(call.group, rows, *complete)?;
+            (Wish::Scan(limit, level), Answer::ObjectRows { rows, next }, _) if rows.len() <= *limit as usize => {
+                let objects = self.scanned(call.group, rows, next.as_ref())?;
                 let mut objects = objects.iter();
                 objects.try_for_each(|(key, object)| self.check_object(call, *key, object, (receipt, quorum, *level)))
             }
@@ -366,9 +366,9 @@ impl World {
         &self,
         group: GroupId,
         rows: &[(Bytes, Siblings)],
-        complete: bool,
+        next: Option<&Bytes>,
     ) -> Result<Vec<(usize, Siblings)>, Violation> {
-        let is_covered = |name: &Bytes| complete || rows.last().is_some_and(|(last, _)| name <= last);
+        let is_covered = |name: &Bytes| next.is_none_or(|next| name < next);
         let row_of = |name: &Bytes| rows.iter().find(|(key, _)| key == name).map(|(_, row)| row.clone());
         let keys = self.leaderless.ledger.keys.iter().enumerate();
         let objects: Vec<(usize, Siblings)> = keys
@@ -376,7 +376,7 @@ impl World {
             .map(|(number, key)| (number, row_of(&key.name).unwrap_or_default()))
             .collect();
         let present = objects.iter().filter(|(_, object)| !object.values.is_empty()).count();
-        match rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && (complete || !rows.is_empty()) {
+        match rows.is_sorted_by(|a, b| a.0 < b.0) && present == rows.len() && next.is_none_or(|next| !next.is_empty()) {
             true => Ok(objects),
             false => Err(("unexpected response", format!("a scan of {group} returned {rows:?}"))),
         }

@@ -123,12 +123,16 @@ impl StateMachine {
 
     fn pull_values(&self, store: &Store, page: &mut PageBuilder, moving: &SlotSet, start: &[u8]) -> Section {
         let (_, end) = state_range(self.group, self.generation, StateKind::Value);
-        for record in store.range(Space::State, &self.value_key(start), &end) {
+        for record in store.records(Space::State, &self.value_key(start), &end) {
             let (key, value) = record?;
             let key = key.slice(STATE_PREFIX..);
             if page.is_full() {
                 return Ok(ControlFlow::Break(key));
             }
+            let Some(value) = value else {
+                page.overhead += skip_cost(&key, &[]);
+                continue;
+            };
             page.examined += 1;
             match moving.contains(self.slot_of(&key)) {
                 true => page.push(&MovedRecord::Key(key, Some(value))),

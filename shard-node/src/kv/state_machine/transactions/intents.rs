@@ -9,7 +9,7 @@ use crate::kv::state_machine::annotation::Became;
 use crate::kv::state_machine::applied::size_of;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
-use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_common::record::Decoder;
 use fulcrum_types::{Fingerprint, KeyWrite, Observed, Participant, ReplicatedTime, TransactionId, Version, Versioned};
@@ -142,14 +142,10 @@ impl StateMachine {
         end: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Intent)>, StorageError> {
-        let (first, after) = state_range(self.group, self.generation, StateKind::Intent);
-        let to = if end.is_empty() { after } else { self.intent_key(end) };
-        let mut intents = Vec::new();
-        for record in store.range(Space::State, &self.intent_key(start), &to).take(limit) {
-            let (key, intent) = record?;
-            intents.push((key.slice(first.len()..), self.seen(intent)?));
-        }
-        Ok(intents)
+        let locked = self.transactions.locks.exclusive_from(start);
+        let intent = |key: &Bytes| Ok(self.intent_on(store, key)?.map(|intent| (key.clone(), intent)));
+        let within = locked.take_while(|key| end.is_empty() || &key[..] < end);
+        within.filter_map(|key| intent(key).transpose()).take(limit).collect()
     }
 
     fn seen(&self, intent: Bytes) -> Result<Intent, StorageError> {

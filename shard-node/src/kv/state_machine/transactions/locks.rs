@@ -4,6 +4,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_types::TransactionId;
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Bound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -24,6 +25,8 @@ enum Lock {
 #[derive(Debug, Default)]
 pub(in crate::kv::state_machine) struct Locks {
     by_key: HashMap<Bytes, Lock, RandomState>,
+    /// The keys with an exclusive lock. Scans find intents here, because the store also holds the deleted ones.
+    exclusive: BTreeSet<Bytes>,
 }
 
 impl Locks {
@@ -53,6 +56,12 @@ impl Locks {
         }
     }
 
+    /// Returns the keys with an exclusive lock in order, beginning at `start`.
+    pub(super) fn exclusive_from(&self, start: &[u8]) -> impl Iterator<Item = &Bytes> {
+        self.exclusive
+            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+    }
+
     /// Takes a lock. The caller has checked that no other lock conflicts with it.
     pub(super) fn take(&mut self, key: &Bytes, mode: Mode, id: TransactionId) {
         match (self.by_key.get_mut(key), mode) {
@@ -64,6 +73,7 @@ impl Locks {
             }
             (_, Mode::Exclusive) | (Some(Lock::Exclusive(_)), _) => {
                 self.by_key.insert(key.clone(), Lock::Exclusive(id));
+                self.exclusive.insert(key.clone());
             }
         }
     }
@@ -79,6 +89,7 @@ impl Locks {
         };
         if free {
             self.by_key.remove(key);
+            self.exclusive.remove(key);
         }
     }
 }

@@ -120,7 +120,7 @@ fn coalesced_requests_and_scans_have_one_result_per_key() {
         limit: 0,
         max_bytes: 0,
     };
-    let Answer::ObjectRows { rows, complete: true } = read(scan) else {
+    let Answer::ObjectRows { rows, next: None } = read(scan) else {
         panic!("expected all rows")
     };
     assert_eq!(rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c"]);

@@ -46,13 +46,13 @@ fn scans_return_committed_intents_in_their_range() {
     let row = |row: &str| Some(row.to_owned());
     let answered = look(2);
     let Ok(Answered {
-        answer: Answer::Rows { complete, .. },
+        answer: Answer::Rows { next, .. },
         ..
     }) = &answered
     else {
         panic!()
     };
-    assert!(!complete);
+    assert!(next.is_some());
     assert_eq!(values(answered), [row("a=old"), row("a1=new")]);
 }
 

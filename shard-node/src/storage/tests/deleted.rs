@@ -1,0 +1,91 @@
+//! Deleted records: no step reads many of them, and no walk reads them again.
+
+use super::mirror::open_with;
+use crate::storage::testing::Random;
+use crate::storage::{
+    Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, Space, StateKind, Store, state_key, state_range,
+};
+use bytes::Bytes;
+use fulcrum_types::GroupId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const GROUP: GroupId = GroupId(1);
+const KEYS: u32 = 6_000;
+
+fn key(number: u32) -> Bytes {
+    state_key(GROUP, Generation(0), StateKind::Value, &number.to_be_bytes())
+}
+
+fn in_memory() -> Store {
+    Store::new(Box::new(MemoryDisk::new().open(Arc::new(|_| {})).0))
+}
+
+/// Returns the keys with a value, and the number of records that the walk has read.
+fn walk(reader: &impl Reader, from: u32) -> (Vec<Bytes>, usize) {
+    let (_, end) = state_range(GROUP, Generation(0), StateKind::Value);
+    let records: Vec<_> = reader
+        .records(Space::State, &key(from), &end)
+        .map(Result::unwrap)
+        .collect();
+    let live = records.iter().filter(|(_, value)| value.is_some());
+    (live.map(|(key, _)| key.clone()).collect(), records.len())
+}
+
+#[test]
+fn tombstones_in_the_tables_are_read_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Store::new(Box::new(open_with(directory.path(), 1 << 20).unwrap().0));
+    let mut store = open();
+    (0..KEYS).for_each(|number| store.delete(Space::State, key(number)));
+    store.put(Space::State, key(KEYS), "last".into());
+    store.require(Durability::Synced);
+    store.close().unwrap();
+    // Opening moves the journal into a table.
+    let store = open();
+    assert_eq!(walk(&store, 0), (vec![key(KEYS)], KEYS as usize + 1));
+    let (live, read) = walk(&store, 0);
+    assert!(
+        live == [key(KEYS)] && read <= 512,
+        "the second walk read {read} records"
+    );
+}
+
+#[test]
+fn walks_find_every_key_that_is_put_among_deleted_ones() {
+    let (mut store, mut random, mut model) = (in_memory(), Random::new(3), BTreeSet::new());
+    (0..KEYS).for_each(|number| store.delete(Space::State, key(2 * number)));
+    for _ in 0..300 {
+        let number = random.below(2 * u64::from(KEYS)) as u32;
+        store.put(Space::State, key(number), "value".into());
+        model.insert(number);
+        let from = random.below(u64::from(KEYS)) as u32;
+        assert_eq!(
+            walk(&store, from).0,
+            Vec::from_iter(model.range(from..).copied().map(key))
+        );
+        if model.len() > 3 {
+            std::mem::take(&mut model)
+                .into_iter()
+                .for_each(|number| store.delete(Space::State, key(number)));
+        }
+    }
+}
+
+#[test]
+fn a_removal_reads_each_record_once_and_few_per_step() {
+    let mut store = in_memory();
+    // The live records separate the deleted ones, so that no gap hides them.
+    for number in 0..KEYS {
+        match number % 100 {
+            0 => store.put(Space::State, key(number), "value".into()),
+            _ => store.delete(Space::State, key(number)),
+        }
+    }
+    let (mut cursor, mut steps) = (Default::default(), 1);
+    while !GroupStore::remove(&mut store, GROUP, &mut cursor, 200, Kept::Nothing).unwrap() {
+        steps += 1;
+        assert!(steps <= KEYS / 200, "the removal reads records again");
+    }
+    assert_eq!((steps, walk(&store, 0).0), (KEYS / 200, Vec::new()));
+}
