@@ -11,7 +11,7 @@
 //!   between replicas.
 //! - [`clock`] and [`entropy`]: the only sources of real time and randomness.
 //! - [`in_flight_table`] and [`budget`]: track requests in flight and limit their size. [`log_rate_limiter`]
-//!   rate-limits log lines.
+//!   rate-limits log lines. [`fair_queue`] shares a process between keyspaces.
 //! - [`open_files`] and [`memory`]: how much of the machine's resources a process may use.
 //! - [`auth`] checks permissions. [`audit`] records what operators do. [`tls`] encrypts connections.
 //! - [`error`], [`config`], [`telemetry`], [`lifecycle`], [`metrics`] and [`metrics_server`]: what a service needs to
@@ -29,6 +29,7 @@ pub mod budget;
 pub mod clock;
 pub mod durable_file;
 pub mod entropy;
+pub mod fair_queue;
 pub mod in_flight_table;
 pub mod log_rate_limiter;
 pub mod memory;

@@ -2,11 +2,14 @@
 //!
 //! If the slot of a one-key request moves, the request continues at the new owner, with the same idempotency key. Other
 //! requests then end with `WrongGroup`, and their callers split them again.
+//!
+//! Requests of a keyspace that floods the router wait in a [`FairQueue`] before their first attempt.
 
 use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
 use fulcrum_common::Keyspace;
+use fulcrum_common::fair_queue::{FairQueue, Ticket, reply_cost};
 use fulcrum_common::key::{validate_keys, validate_writes};
 use fulcrum_common::log_rate_limiter::LogRateLimiter;
 use fulcrum_common::routing::{
@@ -16,11 +19,11 @@ use fulcrum_common::routing::{
 use fulcrum_common::trace::{self, Span};
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_types::{
-    Answered, GroupId, KeyspaceId, Mode, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
+    Answered, GroupId, KeyspaceId, Mode, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
     SessionToken, Slot, TraceContext, WriteRequest,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -51,8 +54,22 @@ pub(crate) struct Dispatch {
     pub(crate) metrics: Arc<Metrics>,
     rotation: AtomicU64,
     in_flight_max: u32,
+    paced: Mutex<Paced>,
+    /// The origin of the times in `paced`.
+    started: Instant,
     /// Limits the log lines about violated receipts.
     log_limiter: Mutex<LogRateLimiter>,
+}
+
+/// Sends a request that has waited.
+type Start = Box<dyn FnOnce(&RoutingView, Instant) + Send>;
+
+/// The requests that wait before their first attempt.
+#[derive(Default)]
+struct Paced {
+    queue: FairQueue<Start>,
+    /// Whether [`Dispatch::release_paced`] runs.
+    has_task: bool,
 }
 
 /// A request to a group. It owns all its data.
@@ -96,11 +113,19 @@ struct ClientRequest<D> {
 struct InFlightGuard {
     dispatch: Arc<Dispatch>,
     requests: i64,
+    ticket: Ticket,
+    /// The work of the response, once the request has succeeded.
+    response_cost: Option<u64>,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.dispatch.metrics.in_flight.sub(self.requests);
+        let now = self.dispatch.mono(Instant::now());
+        self.dispatch
+            .paced()
+            .queue
+            .complete(now, &self.ticket, self.response_cost);
     }
 }
 
@@ -149,6 +174,7 @@ impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
         }
         request.trace(self.span, first, count, &result);
         request.in_doubt = attempts.is_in_doubt();
+        self.in_flight.response_cost = result.as_ref().ok().map(reply_cost);
         // Release the in-flight count before calling `done`. `done` may split the request and resend its operations,
         // and they must not be counted twice.
         drop(self.in_flight);
@@ -308,6 +334,8 @@ impl Dispatch {
             metrics: Arc::new(metrics),
             rotation: AtomicU64::new(0),
             in_flight_max,
+            paced: Mutex::default(),
+            started: Instant::now(),
             log_limiter: Mutex::default(),
         }
     }
@@ -335,7 +363,7 @@ impl Dispatch {
     ) {
         let valid = within_limits(&request.operation).and_then(|()| request.adapt_to_mode());
         let attempts = self.attempts(&request);
-        let admitted = valid.and_then(|()| self.admit(request.requests()));
+        let admitted = valid.and_then(|()| self.admit(now, &request));
         let in_flight = match admitted {
             Ok(admitted) => admitted,
             Err(error) => {
@@ -349,7 +377,7 @@ impl Dispatch {
             1 => attempts,
             _ => attempts.coalesced(),
         };
-        let submitted = ClientRequest {
+        let mut submitted = ClientRequest {
             in_flight,
             request,
             span: trace::follow(trace::SpanSide::Client, "forward", asked_by),
@@ -358,7 +386,53 @@ impl Dispatch {
             earlier_attempts: 0,
             done,
         };
-        InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
+        let (ticket, deadline) = (submitted.in_flight.ticket, submitted.request.until - now);
+        let mut paced = self.paced();
+        if paced.queue.start(&ticket) {
+            drop(paced);
+            return InFlightRequest::submit(&self.backends, view, now, attempts, submitted);
+        }
+        let start = move |view: &RoutingView, later: Instant| {
+            let dispatch = submitted.in_flight.dispatch.clone();
+            submitted.earlier_time = later - now;
+            InFlightRequest::submit(&dispatch.backends, view, later, attempts, submitted);
+        };
+        paced.queue.push(&ticket, deadline, Box::new(start));
+        if !std::mem::replace(&mut paced.has_task, true) {
+            drop(paced);
+            tokio::spawn(self.clone().release_paced());
+        }
+    }
+
+    /// Sends the waiting requests when their time has come. Ends when none is left.
+    async fn release_paced(self: Arc<Self>) {
+        loop {
+            let (view, now) = (self.table.view(), Instant::now());
+            // The lock must be free while a request starts, because the request can complete at once.
+            let next = || self.paced().queue.pop(self.mono(now));
+            std::iter::from_fn(next).for_each(|start| start(&view, now));
+            let pause = {
+                let mut paced = self.paced();
+                let pause = paced.queue.idle_for(self.mono(now));
+                paced.has_task = pause.is_some();
+                pause
+            };
+            let Some(pause) = pause else { return };
+            tokio::time::sleep_until(now + pause).await;
+        }
+    }
+
+    /// Whether more than half of the allowed requests are in flight.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.metrics.in_flight.get() > i64::from(self.in_flight_max / 2)
+    }
+
+    fn paced(&self) -> MutexGuard<'_, Paced> {
+        self.paced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn mono(&self, now: Instant) -> Mono {
+        Mono(0) + (now - self.started)
     }
 
     fn attempts(&self, request: &RoutedRequest) -> Attempts {
@@ -422,17 +496,23 @@ impl Dispatch {
     }
 
     /// Counts the requests as in flight. Above the in-flight limit, rejects them at once instead of letting them queue.
-    fn admit(self: &Arc<Self>, requests: usize) -> Result<InFlightGuard, RequestError> {
-        let requests = i64::try_from(requests).unwrap_or(i64::MAX);
-        self.metrics.in_flight.add(requests);
-        let admitted = InFlightGuard {
-            dispatch: self.clone(),
-            requests,
-        };
-        if self.metrics.in_flight.get() > i64::from(self.in_flight_max) {
+    fn admit(self: &Arc<Self>, now: Instant, request: &RoutedRequest) -> Result<InFlightGuard, RequestError> {
+        let (keyspace, requests) = (
+            request.keyspace.id,
+            i64::try_from(request.requests()).unwrap_or(i64::MAX),
+        );
+        let others = usize::try_from(self.metrics.in_flight.get().saturating_add(requests - 1)).unwrap_or(0);
+        let mut paced = self.paced();
+        if paced.queue.is_full(keyspace, others, self.in_flight_max as usize) {
             return Err(RequestError::Overloaded);
         }
-        Ok(admitted)
+        self.metrics.in_flight.add(requests);
+        Ok(InFlightGuard {
+            dispatch: self.clone(),
+            requests,
+            ticket: paced.queue.arrive(self.mono(now), keyspace, &request.operation),
+            response_cost: None,
+        })
     }
 
     /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.

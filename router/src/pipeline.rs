@@ -38,6 +38,8 @@ use tonic::{Status, Streaming};
 
 /// Maximum number of operations in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
+/// The same limit while the router is crowded. A client that is rejected instead can send again at once, without end.
+const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
 /// Maximum bytes of keys and values in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -197,7 +199,7 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            message = requests.message(), if open && in_flight < IN_FLIGHT_MAX && !outbox.budget.is_spent() => match message {
+            message = requests.message(), if open && in_flight < service.pipeline_limit() && !outbox.budget.is_spent() => match message {
                 Ok(Some(batch)) => match service.take_in(&caller, batch, &outbox, stopping) {
                     Ok(count) => in_flight += count,
                     Err(error) => {
@@ -227,6 +229,13 @@ fn too_many(ops: usize) -> RequestError {
 }
 
 impl KvService {
+    fn pipeline_limit(&self) -> usize {
+        match self.dispatch.is_crowded() {
+            true => IN_FLIGHT_MAX_IF_CROWDED,
+            false => IN_FLIGHT_MAX,
+        }
+    }
+
     /// Submits all operations of a message, or rejects them if the router is `stopping`. Returns their number.
     fn take_in(
         &self,

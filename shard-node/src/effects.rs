@@ -3,11 +3,12 @@
 use crate::cluster::{Call, Cluster};
 use crate::event::{CallId, Event, Observation, Output, RequestId};
 use crate::failover_history::FailoverHistory;
-use crate::inbox::{Inbox, Reply};
+use crate::inbox::{Completed, Inbox, Reply};
 use crate::metrics::{NodeMetrics, RequestLabels, RequestMetrics};
 use crate::traces::Traces;
 use crate::transport::Transport;
 use fulcrum_common::ClusterMap;
+use fulcrum_common::fair_queue::{Ticket, answer_cost};
 use fulcrum_common::in_flight_table::InFlightTable;
 use fulcrum_common::routing::GroupClient;
 use fulcrum_types::{Answered, GroupId, Mono, Operation, Participant, RequestError};
@@ -19,6 +20,7 @@ struct ResponseWaiter {
     reply: Reply,
     arrived: Mono,
     labels: RequestLabels,
+    ticket: Ticket,
 }
 
 /// Executes the node's outputs. Holds the handles to the transport, metadata store, clients, metrics and traces.
@@ -28,6 +30,7 @@ pub(crate) struct Effects {
     metrics: Arc<NodeMetrics>,
     requests: RequestMetrics,
     waiters: InFlightTable<ResponseWaiter>,
+    completed: Vec<Completed>,
     group_caller: GroupCaller,
     traces: Traces,
     failovers: FailoverHistory,
@@ -73,26 +76,35 @@ impl Effects {
             metrics,
             requests,
             waiters: InFlightTable::default(),
+            completed: Vec::new(),
             traces: Traces::default(),
             failovers: FailoverHistory::default(),
         }
     }
 
     /// Registers the callback for the response to a request.
-    pub(crate) fn expect(&mut self, id: RequestId, labels: RequestLabels, arrived: Mono, reply: Reply) {
-        let waiter = ResponseWaiter { reply, arrived, labels };
+    pub(crate) fn expect(&mut self, id: RequestId, labels: RequestLabels, arrived: Mono, ticket: Ticket, reply: Reply) {
+        let waiter = ResponseWaiter {
+            reply,
+            arrived,
+            labels,
+            ticket,
+        };
         self.waiters.insert(id.0, waiter);
     }
 
     /// Drops the callback of a cancelled request. Returns whether the request was still unanswered.
     pub(crate) fn forget(&mut self, id: RequestId) -> bool {
         self.traces.forget(id);
-        self.waiters.remove(id.0).is_some()
+        let waiter = self.waiters.remove(id.0);
+        self.completed
+            .extend(waiter.as_ref().map(|waiter| (waiter.ticket, None)));
+        waiter.is_some()
     }
 
-    /// Number of unanswered requests.
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiters.len()
+    /// Takes the requests that were answered or cancelled since the last call.
+    pub(crate) fn take_completed(&mut self) -> impl Iterator<Item = Completed> {
+        self.completed.drain(..)
     }
 
     /// Updates the names of groups and keyspaces for metrics.
@@ -161,6 +173,8 @@ impl Effects {
             self.requests.answered(waiter.labels, took, &result);
             let keyspace_of = |group| self.requests.keyspace_of(group);
             self.traces.answered(id, keyspace_of, &result, now);
+            let cost = result.as_ref().ok().map(|answered| answer_cost(&answered.answer));
+            self.completed.push((waiter.ticket, cost));
             (waiter.reply)(result);
         }
     }

@@ -1,8 +1,8 @@
 //! The event loop: one task that owns the node.
 //!
-//! Each iteration takes everything from the inbox, passes it to the node, and runs the node's outputs. Events that
-//! arrive meanwhile go into the next iteration. Requests that arrive together therefore share a log write, one message
-//! to each peer, and an fsync. The number of fsyncs does not grow with the number of groups.
+//! Each iteration takes the events and some requests from the inbox, passes them to the node, and runs its outputs.
+//! Events that arrive meanwhile go into the next iteration. Requests that arrive together therefore share a log write,
+//! one message to each peer, and an fsync. The number of fsyncs does not grow with the number of groups.
 //!
 //! The services run on the same thread as the event loop. The loop sleeps while the services decode and submit
 //! requests, and wakes once for all these requests.
@@ -19,14 +19,11 @@ use crate::storage::{BatchDone, Certificate, StorageError};
 use crate::transport::Network;
 use fulcrum_common::Clock;
 use fulcrum_types::{BootId, GroupId, Mono, NodeId, Now, Operation};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// Maximum number of requests per iteration. Further requests wait for a later iteration, so that finished responses
-/// reach their clients first.
-const REQUESTS_PER_ITERATION: usize = 512;
 /// Number of requests after which the event loop sends the responses of finished reads, without waiting for the end of
 /// the iteration.
 const REQUESTS_PER_RELEASE: usize = 64;
@@ -112,7 +109,8 @@ impl EventLoop {
     pub(crate) async fn run(mut self, network: &Network, node: NodeId) -> (Node, End) {
         let mut inbox_batch = InboxBatch::default();
         loop {
-            self.inbox.take(&mut inbox_batch).await;
+            let clock = &self.clock;
+            self.inbox.take(&mut inbox_batch, || clock.now().mono).await;
             network.resumed(node).await;
             if let Some(end) = self.iterate(&mut inbox_batch) {
                 return (self.node, end);
@@ -125,7 +123,6 @@ impl EventLoop {
         self.effects.traces().iteration_begins();
         self.metrics.iteration_events.observe(inbox_batch.len() as f64);
         let mut now = self.clock.now();
-        let before = self.effects.waiting() + inbox_batch.requests.len();
         let mut end = None;
         for notice in inbox_batch.notices.drain(..) {
             match notice {
@@ -144,9 +141,8 @@ impl EventLoop {
             };
             self.node.handle(now, event);
         }
-        let taken = iteration_share(&inbox_batch.requests);
         let mut unreleased = 0;
-        for submission in inbox_batch.requests.drain(..taken) {
+        for submission in inbox_batch.requests.drain(..) {
             unreleased += submission.request.operation.requests();
             self.request(now, submission);
             // Send the finished responses now, while their data is still in the CPU caches. One iteration can evaluate
@@ -160,7 +156,6 @@ impl EventLoop {
                 end = end.or(self.run_outputs());
             }
         }
-        inbox_batch.drop_cancelled();
         for id in inbox_batch.cancelled.drain(..) {
             if self.effects.forget(id) {
                 self.node.handle(now, Event::Cancel { id });
@@ -178,8 +173,7 @@ impl EventLoop {
         }
         self.effects.traces().iteration_ended(&self.node, batch, now.mono);
         end = self.run_outputs().or(end);
-        let after = self.effects.waiting() + inbox_batch.requests.len();
-        self.inbox.done(before.saturating_sub(after));
+        self.inbox.done(now.mono, self.effects.take_completed());
         end
     }
 
@@ -215,11 +209,13 @@ impl EventLoop {
             trace,
             reply,
             arrived,
+            ticket,
         } = submission;
         if let Operation::Write(_) = request.operation {
             self.writes_since_sync += request.operation.requests() as u64;
         }
-        self.effects.expect(id, RequestLabels::of(&request), arrived, reply);
+        self.effects
+            .expect(id, RequestLabels::of(&request), arrived, ticket, reply);
         if let Some(trace) = trace {
             self.effects.traces().taken(id, &request, trace, arrived, now.mono);
         }
@@ -304,16 +300,4 @@ impl EventLoop {
             }
         }
     }
-}
-
-/// Returns how many queued submissions the next iteration takes. Each request inside a coalesced submission counts
-/// towards `REQUESTS_PER_ITERATION`.
-fn iteration_share(requests: &VecDeque<Submission>) -> usize {
-    let mut room = REQUESTS_PER_ITERATION;
-    let fits = |submission: &&Submission| {
-        let begins = room > 0;
-        room = room.saturating_sub(submission.request.operation.requests());
-        begins
-    };
-    requests.iter().take_while(fits).count()
 }

@@ -1,7 +1,8 @@
 //! The inbox: bounded queues of events that wait for the event loop, one for each kind of sender.
 //!
 //! The inbox accepts or rejects a request immediately. If the queue is full or too many requests are unanswered, it
-//! returns [`RequestError::Overloaded`] without involving the event loop.
+//! returns [`RequestError::Overloaded`] without involving the event loop. Requests wait in a [`FairQueue`], which
+//! decides how the keyspaces share the iterations.
 //!
 //! Messages from peers have their own limit, so that clients cannot starve replication. Above that limit, the inbox
 //! drops the oldest message. The replication protocol treats the drop as network message loss.
@@ -11,14 +12,25 @@
 use crate::event::{Event, RequestId};
 use crate::event_loop::Inquiry;
 use crate::traces::Traced;
+use fulcrum_common::fair_queue::{FairQueue, Ticket};
 use fulcrum_replication::Message;
 use fulcrum_types::{Answered, GroupId, GroupRequest, Mono, NodeId, RequestError, TraceContext};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
+
+/// Maximum number of requests per iteration. Each request inside a coalesced one counts. Further requests wait for a
+/// later iteration, so that finished responses reach their clients first.
+const REQUESTS_PER_ITERATION: usize = 512;
+/// An iteration takes no more requests after this much estimated work. It equals about 800 writes, or 2 MiB of values.
+const COST_PER_ITERATION: u64 = 4_096;
 
 /// Callback for the response to a request.
 pub(crate) type Reply = Box<dyn FnOnce(Result<Answered, RequestError>) + Send>;
+
+/// A request that has ended, with the work of its response if it succeeded.
+pub(crate) type Completed = (Ticket, Option<u64>);
 
 /// An accepted request.
 pub(crate) struct Submission {
@@ -28,6 +40,7 @@ pub(crate) struct Submission {
     pub(crate) trace: Option<TraceContext>,
     pub(crate) reply: Reply,
     pub(crate) arrived: Mono,
+    pub(crate) ticket: Ticket,
 }
 
 impl Submission {
@@ -60,7 +73,7 @@ pub(crate) enum Notice {
 /// Queue limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Requests that wait for the next iteration.
+    /// Requests that wait for an iteration.
     pub(crate) requests: usize,
     /// Requests accepted and not yet answered.
     pub(crate) outstanding: usize,
@@ -76,29 +89,11 @@ pub(crate) struct InboxBatch {
     pub(crate) requests: VecDeque<Submission>,
     pub(crate) cancelled: Vec<RequestId>,
     pub(crate) tick: bool,
+    /// The time after which more requests may start, if any are queued.
+    more_after: Option<Duration>,
 }
 
 impl InboxBatch {
-    fn append(&mut self, more: &mut InboxBatch) {
-        self.notices.append(&mut more.notices);
-        self.peers.append(&mut more.peers);
-        self.requests.append(&mut more.requests);
-        self.cancelled.append(&mut more.cancelled);
-        self.tick |= std::mem::take(&mut more.tick);
-    }
-
-    /// Removes cancelled requests from the queue. Uses binary search, because a broken stream can cancel thousands of
-    /// requests at once.
-    pub(crate) fn drop_cancelled(&mut self) {
-        if self.cancelled.is_empty() || self.requests.is_empty() {
-            return;
-        }
-        self.cancelled.sort_unstable();
-        let cancelled = &self.cancelled;
-        self.requests
-            .retain(|request| cancelled.binary_search(&request.id).is_err());
-    }
-
     /// Number of waiting events, without the tick.
     pub(crate) fn len(&self) -> usize {
         self.notices.len() + self.peers.len() + self.requests.len() + self.cancelled.len()
@@ -114,7 +109,9 @@ pub(crate) struct Shed {
 
 #[derive(Default)]
 struct Queues {
+    /// Everything but the requests.
     waiting: InboxBatch,
+    requests: FairQueue<Submission>,
     last_id: u64,
     outstanding: usize,
     shed: Shed,
@@ -122,6 +119,44 @@ struct Queues {
     woken: bool,
     /// Reason why the event loop ended. `None` while it runs.
     closed: Option<String>,
+}
+
+impl Queues {
+    /// Moves the requests of one iteration into `into`.
+    fn take_requests(&mut self, now: Mono, into: &mut VecDeque<Submission>) {
+        let (mut requests, mut cost) = (0, 0);
+        while requests < REQUESTS_PER_ITERATION
+            && cost < COST_PER_ITERATION
+            && let Some(submission) = self.requests.pop(now)
+        {
+            requests += submission.request.operation.requests();
+            cost += submission.ticket.cost();
+            into.push_back(submission);
+        }
+    }
+
+    /// Removes cancelled requests from the queue. Uses binary search, because a broken stream can cancel thousands of
+    /// requests at once.
+    fn drop_cancelled(&mut self, now: Mono, cancelled: &mut [RequestId]) {
+        if cancelled.is_empty() {
+            return;
+        }
+        cancelled.sort_unstable();
+        let mut tickets = Vec::new();
+        self.requests.retain(|request| {
+            let is_cancelled = cancelled.binary_search(&request.id).is_ok();
+            tickets.extend(is_cancelled.then_some(request.ticket));
+            !is_cancelled
+        });
+        tickets
+            .into_iter()
+            .for_each(|ticket| self.complete(now, (ticket, None)));
+    }
+
+    fn complete(&mut self, now: Mono, (ticket, response_cost): Completed) {
+        self.outstanding -= 1;
+        self.requests.complete(now, &ticket, response_cost);
+    }
 }
 
 /// The queues. Services, transport and background tasks share them.
@@ -165,20 +200,29 @@ impl Inbox {
         if let Some(reason) = &queues.closed {
             return Err(RequestError::Stopped { reason: reason.clone() });
         }
-        if queues.outstanding >= self.bounds.outstanding || queues.waiting.requests.len() >= self.bounds.requests {
+        let is_full = |held, limit| queues.requests.is_full(request.keyspace, held, limit);
+        if is_full(queues.outstanding, self.bounds.outstanding)
+            || is_full(queues.requests.queued(), self.bounds.requests)
+        {
             queues.shed.requests += 1;
             return Err(RequestError::Overloaded);
         }
         queues.outstanding += 1;
         queues.last_id += 1;
         let id = RequestId(queues.last_id);
-        queues.waiting.requests.push_back(Submission {
+        let (ticket, deadline) = (
+            queues.requests.arrive(arrived, request.keyspace, &request.operation),
+            request.deadline,
+        );
+        let submission = Submission {
             id,
             request,
             trace,
             reply,
             arrived,
-        });
+            ticket,
+        };
+        queues.requests.push(&ticket, deadline, submission);
         self.wake(queues);
         Ok(id)
     }
@@ -228,29 +272,26 @@ impl Inbox {
         self.wake(self.queues());
     }
 
-    /// Waits for events and moves them into `into`. If `into` still holds requests from the last iteration, this method
-    /// does not wait. It yields once to the other tasks of this thread, then appends any new events.
-    pub(crate) async fn take(&self, into: &mut InboxBatch) {
-        if into.requests.is_empty() {
-            self.wake.notified().await;
-        } else {
-            tokio::task::yield_now().await;
+    /// Waits for events and moves them into `into`, which must be empty. If requests were left by the last iteration,
+    /// this method only yields once to the other tasks of this thread.
+    pub(crate) async fn take(&self, into: &mut InboxBatch, clock: impl Fn() -> Mono) {
+        match into.more_after {
+            None => self.wake.notified().await,
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(pause) => drop(tokio::time::timeout(pause, self.wake.notified()).await),
         }
-        let mut queues = self.queues();
+        let (now, mut queues) = (clock(), self.queues());
         queues.woken = false;
-        if into.requests.is_empty() {
-            std::mem::swap(&mut queues.waiting, into);
-        } else {
-            into.append(&mut queues.waiting);
-        }
+        std::mem::swap(&mut queues.waiting, into);
+        queues.take_requests(now, &mut into.requests);
+        queues.drop_cancelled(now, &mut into.cancelled);
+        into.more_after = queues.requests.idle_for(now);
     }
 
-    /// Reduces the number of unanswered requests.
-    pub(crate) fn done(&self, requests: usize) {
-        if requests > 0 {
-            let mut queues = self.queues();
-            queues.outstanding = queues.outstanding.saturating_sub(requests);
-        }
+    /// Reports requests that were answered or cancelled.
+    pub(crate) fn done(&self, now: Mono, requests: impl Iterator<Item = Completed>) {
+        let mut queues = self.queues();
+        requests.for_each(|request| queues.complete(now, request));
     }
 
     /// Closes the inbox when the event loop has ended. Drops all queued events. Later submissions are rejected or
@@ -258,7 +299,10 @@ impl Inbox {
     pub(crate) fn close(&self, reason: String) {
         let mut queues = self.queues();
         queues.closed.get_or_insert(reason);
-        let dropped = std::mem::take(&mut queues.waiting);
+        let dropped = (
+            std::mem::take(&mut queues.waiting),
+            std::mem::take(&mut queues.requests),
+        );
         drop(queues);
         drop(dropped);
     }
@@ -280,8 +324,9 @@ mod tests {
     use bytes::Bytes;
     use fulcrum_replication::Header;
     use fulcrum_replication::ordered::{Body, LogExtent};
-    use fulcrum_types::{KeyspaceId, Level, MapVersion, Operation, Query, ReadRequest};
-    use std::time::Duration;
+    use fulcrum_types::{
+        KeyspaceId, Level, MapVersion, Mutation, Operation, Query, ReadRequest, WriteOp, WriteRequest,
+    };
 
     fn inbox() -> Inbox {
         Inbox::new(Bounds {
@@ -330,13 +375,13 @@ mod tests {
         }
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
         let mut batch = InboxBatch::default();
-        inbox.take(&mut batch).await;
+        inbox.take(&mut batch, || Mono(0)).await;
         assert_eq!(batch.len(), 3);
         // The limit is 4 outstanding requests and 3 are outstanding, so the inbox accepts one more and rejects the
         // next.
         assert!(submit(&inbox).is_ok());
         assert_eq!(submit(&inbox), Err(RequestError::Overloaded));
-        inbox.done(2);
+        inbox.done(Mono(0), batch.requests.drain(..2).map(|request| (request.ticket, None)));
         assert!(submit(&inbox).is_ok());
         assert_eq!((inbox.outstanding(), inbox.shed().requests), (3, 2));
     }
@@ -349,7 +394,7 @@ mod tests {
         }
         inbox.receive((1..=3).map(probe));
         let mut batch = InboxBatch::default();
-        inbox.take(&mut batch).await;
+        inbox.take(&mut batch, || Mono(0)).await;
         let from: Vec<_> = batch.peers.iter().map(|peer| peer.from.0).collect();
         assert_eq!(
             (from, batch.requests.len(), inbox.shed().peer_messages),
@@ -357,19 +402,38 @@ mod tests {
         );
     }
 
+    fn large_inbox() -> Inbox {
+        Inbox::new(Bounds {
+            requests: 100,
+            outstanding: 100,
+            peer_messages: 2,
+        })
+    }
+
+    /// Submits a batch that fills an iteration.
+    fn submit_batch(inbox: &Inbox) -> RequestId {
+        let ops = vec![WriteOp::new("k", Mutation::put("v")); 1000];
+        let batch = GroupRequest {
+            keyspace: KeyspaceId(2),
+            operation: Operation::Write(vec![WriteRequest::new(None, ops)]),
+            ..request()
+        };
+        inbox.submit(batch, None, Mono(0), Box::new(|_| {})).unwrap()
+    }
+
+    async fn next_ids(inbox: &Inbox, batch: &mut InboxBatch) -> Vec<RequestId> {
+        inbox.take(batch, || Mono(0)).await;
+        batch.requests.drain(..).map(|request| request.id).collect()
+    }
+
     #[tokio::test]
-    async fn requests_left_by_an_iteration_come_before_new_ones() {
-        let inbox = inbox();
-        let first = submit(&inbox).unwrap();
-        let mut batch = InboxBatch::default();
-        inbox.take(&mut batch).await;
-        let second = submit(&inbox).unwrap();
-        inbox.receive([probe(1)].into_iter());
-        inbox.tick();
-        inbox.take(&mut batch).await;
-        let ids: Vec<_> = batch.requests.iter().map(|request| request.id).collect();
-        assert_eq!(ids, [first, second]);
-        assert_eq!((batch.peers.len(), batch.tick), (1, true));
+    async fn an_iteration_takes_limited_work_and_another_keyspace_overtakes_a_backlog() {
+        let (inbox, mut batch) = (large_inbox(), InboxBatch::default());
+        let backlog: Vec<_> = (0..20).map(|_| submit_batch(&inbox)).collect();
+        let other = submit(&inbox).unwrap();
+        assert_eq!(next_ids(&inbox, &mut batch).await, [backlog[0]]);
+        assert_eq!(next_ids(&inbox, &mut batch).await, [other, backlog[1]]);
+        assert_eq!(next_ids(&inbox, &mut batch).await, [backlog[2]]);
     }
 
     #[tokio::test]
@@ -377,7 +441,7 @@ mod tests {
         let inbox = inbox();
         submit(&inbox).unwrap();
         let mut batch = InboxBatch::default();
-        inbox.take(&mut batch).await;
+        inbox.take(&mut batch, || Mono(0)).await;
         let submission = &mut batch.requests[0];
         submission.age(Mono(0) + Duration::from_millis(300));
         assert_eq!(submission.request.deadline, Duration::from_millis(700));
@@ -387,20 +451,20 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_requests_are_removed_from_the_queue() {
-        let inbox = inbox();
-        let ids: Vec<_> = (0..3).map(|_| submit(&inbox).unwrap()).collect();
-        [ids[2], ids[0], RequestId(99)]
+        let (inbox, mut batch) = (large_inbox(), InboxBatch::default());
+        let ids: Vec<_> = (0..4).map(|_| submit_batch(&inbox)).collect();
+        [ids[3], ids[1], RequestId(99)]
             .into_iter()
             .for_each(|id| inbox.cancel(id));
-        let mut batch = InboxBatch::default();
-        inbox.take(&mut batch).await;
-        batch.drop_cancelled();
-        assert_eq!(batch.requests.iter().map(|r| r.id).collect::<Vec<_>>(), [ids[1]]);
+        assert_eq!(next_ids(&inbox, &mut batch).await, [ids[0]]);
+        let cancelled = std::mem::take(&mut batch.cancelled);
         assert_eq!(
-            batch.cancelled.len(),
+            cancelled.len(),
             3,
             "the node must still receive all three cancellations"
         );
+        assert_eq!(next_ids(&inbox, &mut batch).await, [ids[2]]);
+        assert_eq!((inbox.outstanding(), batch.more_after), (2, None));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
 /// Whether this command must provide etcd: the flags select a scenario with real processes and do not include `--etcd`.
 fn needs_etcd(flags: &[String]) -> bool {
     let words: Vec<&str> = flags.iter().flat_map(|flag| flag.split('=')).collect();
-    let with_processes = ["cluster", "scale", "copy", "leaderless", "repair"];
+    let with_processes = ["cluster", "scale", "copy", "leaderless", "repair", "flood"];
     let named = with_processes.iter().any(|name| words.contains(name));
     (named || !words.contains(&"--only")) && !words.iter().any(|word| ["--etcd", "--help", "-h"].contains(word))
 }

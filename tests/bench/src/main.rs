@@ -9,6 +9,8 @@
 //!
 //! The scenarios [`cluster::leaderless`] and [`cluster::repair`] measure the mode `leaderless` on real processes.
 //!
+//! The scenario [`cluster::flood`] measures how keyspaces share real processes.
+//!
 //! Each other scenario runs a whole cluster inside one process, over loopback and with real fsyncs. Its baseline is a
 //! bare tonic echo or a slower way to send the same requests. `docs/decisions/2026-11-23-speed-bars.md` explains the
 //! required ratios.
@@ -32,6 +34,7 @@ mod txn;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use cluster::flood::{self, FLOOD};
 use cluster::leaderless::{self, LEADERLESS};
 use cluster::repair::{self, REPAIR};
 use cluster::scale::{self, COPY, SCALE};
@@ -52,7 +55,8 @@ struct Options {
     /// data in TMPDIR. `in-process` runs get, put, txn, million, failover and modes, which have requirements. Repeat
     /// the flag to select some of these, or traces. `scale` changes the number of groups under load, and `copy`
     /// measures a move between idle groups. `leaderless` compares that mode with `async` and `raft`, and `repair`
-    /// measures its repair of 1,000 differences. These four use real processes.
+    /// measures its repair of 1,000 differences. `flood` measures how much a flood slows down another keyspace.
+    /// These five use real processes.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// Number of rounds. The medians of all rounds are reported. The scenario `leaderless` has a default of 3.
@@ -135,20 +139,23 @@ fn main() -> Result<ExitCode> {
     if options.only == [LEADERLESS] {
         return print(&leaderless::run(options.plan(), &options.cluster)?, &options);
     }
+    if options.only == [FLOOD] {
+        return print(&flood::run(options.plan(), &options.cluster)?, &options);
+    }
     if options.only == [REPAIR] {
         return print(&repair::run(options.plan(), &options.cluster)?, &options);
     }
     let mut names: Vec<&str> = Vec::new();
     for name in options.only.iter().map(String::as_str) {
         match name {
-            CLUSTER | SCALE | COPY | LEADERLESS | REPAIR => {
+            CLUSTER | SCALE | COPY | LEADERLESS | REPAIR | FLOOD => {
                 bail!("cannot combine the scenario {name} with other scenarios; run it separately")
             }
             IN_PROCESS => names.extend(SCENARIOS),
             _ if name == IF_NAMED || SCENARIOS.contains(&name) => names.push(name),
             _ => bail!(
                 "unknown scenario '{name}'; available scenarios: {CLUSTER}, {SCALE}, {COPY}, {LEADERLESS}, {REPAIR}, \
-                 {IN_PROCESS}, {}, {IF_NAMED}",
+                 {FLOOD}, {IN_PROCESS}, {}, {IF_NAMED}",
                 SCENARIOS.join(", ")
             ),
         }

@@ -17,6 +17,7 @@ mod sandbox;
 mod work;
 
 mod etcd;
+pub(crate) mod flood;
 mod fulcrum;
 mod postgres;
 mod postgres_protocol;

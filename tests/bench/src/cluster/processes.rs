@@ -1,4 +1,4 @@
-//! The processes of the scenarios `scale`, `copy`, `leaderless` and `repair`.
+//! The processes of the scenarios `scale`, `copy`, `leaderless`, `repair` and `flood`.
 
 use super::ClusterOptions;
 use super::etcd::{self, Members};

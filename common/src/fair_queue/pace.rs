@@ -1,0 +1,89 @@
+//! Chooses the rate of flooding keyspaces from the latency of the others.
+//!
+//! The rate falls after a response that took more than twice its keyspace's usual time, and rises after a faster one.
+//! It settles where about 70 % of the responses are fast enough. The rate therefore follows the machine, and a flood
+//! that harms no other keyspace soon runs at full speed.
+
+use fulcrum_types::Mono;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The lowest rate, in work per second. It equals about 6,000 pipelined puts, or 15 values of 1 MiB.
+const RATE_MIN: f64 = 30_000.0;
+const RATE_MAX: f64 = 1e9;
+const INCREASE: f64 = 1.1;
+const DECREASE: f64 = 0.8;
+/// Shortest time between two changes of the rate, and between two samples of a baseline.
+const STEP: Duration = Duration::from_millis(10);
+/// A response is slow if it takes this many times the baseline.
+const SLOWDOWN_MAX: u32 = 2;
+const SAMPLES_MIN: usize = 3;
+const SAMPLES_MAX: usize = 15;
+
+/// The recent latencies of a keyspace without a flood, or while floods had the lowest rate.
+#[derive(Default)]
+pub(super) struct Baseline {
+    samples: VecDeque<Duration>,
+    next_sample: Mono,
+}
+
+impl Baseline {
+    fn add(&mut self, now: Mono, latency: Duration) {
+        if now < self.next_sample {
+            return;
+        }
+        self.next_sample = now + STEP;
+        self.samples.truncate(SAMPLES_MAX - 1);
+        self.samples.push_front(latency);
+    }
+
+    fn median(&self) -> Option<Duration> {
+        let mut sorted = Vec::from(self.samples.clone());
+        sorted.sort_unstable();
+        (sorted.len() >= SAMPLES_MIN).then(|| sorted[sorted.len() / 2])
+    }
+}
+
+pub(super) struct Pace {
+    rate: f64,
+    next_step: Mono,
+    /// Whether the rate has delayed a request since its last change. Otherwise it must not rise.
+    pub(super) is_limiting: bool,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            rate: RATE_MIN,
+            next_step: Mono(0),
+            is_limiting: false,
+        }
+    }
+}
+
+impl Pace {
+    /// The time that `cost` takes at the current rate.
+    pub(super) fn interval(&self, cost: u64) -> Duration {
+        Duration::from_nanos((cost as f64 * 1e9 / self.rate) as u64)
+    }
+
+    /// Takes the latency of a keyspace that does not flood.
+    pub(super) fn observe(&mut self, now: Mono, baseline: &mut Baseline, latency: Duration, has_flood: bool) {
+        // A keyspace can be slow for its own reasons. Its baseline then follows, so that the rate does not stay low.
+        if !has_flood || self.rate <= RATE_MIN {
+            baseline.add(now, latency);
+        }
+        if !has_flood || now < self.next_step {
+            return;
+        }
+        self.next_step = now + STEP;
+        let is_limiting = std::mem::take(&mut self.is_limiting);
+        let factor = match baseline.median() {
+            None => 0.0,
+            Some(usual) if latency > usual * SLOWDOWN_MAX => DECREASE,
+            Some(_) if is_limiting => INCREASE,
+            Some(_) => 1.0,
+        };
+        self.rate = (self.rate * factor).clamp(RATE_MIN, RATE_MAX);
+    }
+}
