@@ -149,7 +149,7 @@ impl Inspector {
         self.run(async move { kv.get(request).await }).await
     }
 
-    /// Returns the first page of `Kv.Scan`. If `after` is set, the page begins after that key.
+    /// Returns the first page of `Kv.Scan` that has rows. If `after` is set, the page begins after that key.
     ///
     /// # Errors
     /// The error of that call.
@@ -162,8 +162,13 @@ impl Inspector {
         request.resume_token = after.map(|key| crate::scan::token(&key)).unwrap_or_default();
         let (kv, request) = (self.kv.clone(), by(caller, request, DEADLINE));
         let first_page = async move {
-            let first = kv.scan(request).await?.into_inner().next().await;
-            Ok(Response::new(first.transpose()?.unwrap_or_default()))
+            let mut pages = kv.scan(request).await?.into_inner();
+            while let Some(page) = pages.next().await.transpose()? {
+                if !page.rows.is_empty() || page.resume_token.is_empty() {
+                    return Ok(Response::new(page));
+                }
+            }
+            Ok(Response::new(v1::ScanPage::default()))
         };
         self.run(first_page).await
     }

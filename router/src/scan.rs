@@ -1,43 +1,39 @@
-//! Scans all groups of a keyspace and merges their rows in key order, page by page.
+//! Scans all groups of a keyspace and returns their rows in key order, page by page.
 //!
-//! Keys are distributed over the groups by hash, so each page reads every group from the same start key. Each group's
-//! response covers the range up to its last returned key, or up to the end of the range. The merged rows have no gaps
-//! only up to the *smallest* of these last keys, so the page ends there. The resume token is the last key of the page.
-//! It needs no state in the router, so any router can continue the scan.
+//! Keys are distributed over the groups by hash, so a scan reads all groups side by side. [`merge`] plans the reads and
+//! buffers their rows. The resume token is a key. It needs no state in the router, so any router can continue the scan.
 //!
-//! Each page asks every group for the slots that it owns in one version of the cluster map, so that a key comes from
-//! exactly one group. If a slot moves meanwhile, the router reads the page again.
+//! Each read names the slots that its group owns in one version of the cluster map. If one of them has moved, the read
+//! fails, and the scan continues with the new map.
+
+mod merge;
 
 use crate::dispatch::RoutedRequest;
 use crate::service::{KvService, unexpected};
 use bytes::Bytes;
 use fulcrum_common::Keyspace;
-use fulcrum_common::limits;
 use fulcrum_common::routing::ReadConsistency;
 use fulcrum_common::trace::Span;
-use fulcrum_common::wire::kv::KeyValues;
 use fulcrum_common::wire::{status, v1};
-use fulcrum_types::{Answer, GroupId, MapVersion, Query, Receipt, RequestError, SlotSet, TraceContext};
-use futures::future::try_join_all;
-use prost::Message;
+use fulcrum_types::{Answer, Answered, GroupId, MapVersion, Query, RequestError};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use merge::{Merge, Page, Read, Row};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Maximum number of rows that a page requests from each group.
-const ROWS_PER_GROUP: u32 = 512;
-const BYTES_PER_GROUP: u32 = 1024 * 1024;
+/// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted keys.
+const ROUNDS_PER_PAGE: usize = 64;
 
-/// Maximum size of keys and values in one page, unless a single row is larger. With all other fields, the message stays
-/// below 4 MiB, which is the default limit of most clients.
-const PAGE_BYTES: usize = 3 * 1024 * 1024;
+/// Only this many rounds at the start of a scan are traced. A complete trace of a large scan would be unreadable.
+const ROUNDS_TRACED: u64 = 8;
 
-/// Only this many pages at the start of a scan are traced. A complete trace of a large scan would be unreadable.
-const PAGES_FOLLOWED: u64 = 8;
-
-/// Version of the resume token. It is the token's first byte.
-const TOKEN_VERSION: u8 = 1;
+/// The first byte of a resume token says whether the scan continues after the token's key, or at it.
+const RESUME_AFTER: u8 = 1;
+const RESUME_AT: u8 = 2;
 
 /// Channel for the pages, or for the error that ends the scan.
 type PageSender = mpsc::Sender<Result<v1::ScanPage, Status>>;
@@ -47,18 +43,16 @@ pub(crate) struct Scan {
     service: KvService,
     keyspace: Arc<Keyspace>,
     consistency: ReadConsistency,
-    start: Bytes,
     end: Bytes,
-    /// Number of rows that may still be returned.
-    left: u64,
+    merge: Merge,
+    /// The map version by which the slots in `merge` are assigned.
+    assigned: Option<MapVersion>,
+    /// The receipt of each group's latest read.
+    receipts: BTreeMap<GroupId, v1::Receipt>,
+    /// Number of rounds of reads so far.
+    rounds: u64,
     until: Instant,
     span: Span,
-}
-
-struct GroupRows {
-    rows: Vec<(Bytes, KeyValues)>,
-    complete: bool,
-    receipt: Receipt,
 }
 
 impl Scan {
@@ -66,18 +60,17 @@ impl Scan {
         let keyspace = service.keyspace(&request.keyspace)?;
         let consistency = ReadConsistency::decode(&keyspace, request.options)?;
         let (start, end) = range(request.start, request.end, &request.prefix)?;
-        let start = match resume_after(&request.resume_token)? {
-            Some(key) => successor(&key),
-            None => start,
-        };
-        let left = if request.limit == 0 { u64::MAX } else { request.limit };
+        let start = start.max(resume_at(&request.resume_token)?);
+        let limit = if request.limit == 0 { u64::MAX } else { request.limit };
         Ok(Self {
             service,
             keyspace,
             consistency,
-            start,
             end,
-            left,
+            merge: Merge::new(start, limit),
+            assigned: None,
+            receipts: BTreeMap::new(),
+            rounds: 0,
             until,
             span: Span::none(),
         })
@@ -98,10 +91,8 @@ impl Scan {
             return self.end(0, Err(error), &pages).await;
         }
         for given in 0.. {
-            let page = self.page(given).await;
-            let goes_on = |page: &v1::ScanPage| !page.resume_token.is_empty() && self.left > 0;
-            match page {
-                Ok(page) if goes_on(&page) => {
+            match self.page().await {
+                Ok(page) if !self.merge.is_finished() => {
                     // A failed send means that the client cancelled the scan. The span records the cancellation when it
                     // is dropped.
                     if pages.send(Ok(page)).await.is_err() {
@@ -123,136 +114,95 @@ impl Scan {
         let _ = pages.send(last).await;
     }
 
-    async fn page(&mut self, number: u64) -> Result<v1::ScanPage, RequestError> {
-        let limit = u32::try_from(self.left).unwrap_or(u32::MAX).clamp(1, ROWS_PER_GROUP);
-        let asked_by = self.span.context().filter(|_| number < PAGES_FOLLOWED);
-        let parts = self.parts(limit, asked_by).await?;
-        let receipts = parts.iter().map(|part| part.receipt.clone().into()).collect();
-        let (mut rows, mut complete) = merge(parts);
-        let fits = usize::try_from(self.left).unwrap_or(usize::MAX).min(fitting(&rows));
-        if rows.len() > fits {
-            rows.truncate(fits);
-            complete = false;
-        }
-        self.left -= rows.len() as u64;
-        let resume_token = match rows.last() {
-            Some((key, _)) if !complete => {
-                self.start = successor(key);
-                token(key)
+    async fn page(&mut self) -> Result<v1::ScanPage, RequestError> {
+        let mut page = Page::default();
+        self.merge.fill(&mut page);
+        for _ in 0..ROUNDS_PER_PAGE {
+            if page.is_ready() || (self.assigned.is_some() && self.merge.is_finished()) {
+                break;
             }
-            _ => Bytes::new(),
+            self.read_round().await?;
+            self.merge.fill(&mut page);
+        }
+        let resume_token = match page.rows.last() {
+            _ if self.merge.is_exhausted() => Bytes::new(),
+            Some((key, _)) => token(key),
+            None => [&[RESUME_AT], &self.merge.position()[..]].concat().into(),
         };
-        let rows = rows.into_iter().map(|(key, values)| values.into_row(key)).collect();
+        let rows = page.rows.into_iter().map(|(key, values)| values.into_row(key));
         Ok(v1::ScanPage {
-            rows,
+            rows: rows.collect(),
             resume_token,
-            receipts,
+            receipts: self.receipts.values().cloned().collect(),
         })
     }
 
-    /// Reads the next rows of every group that owns slots.
-    async fn parts(&self, limit: u32, asked_by: Option<TraceContext>) -> Result<Vec<GroupRows>, RequestError> {
-        let table = &self.service.dispatch.table;
-        loop {
-            let map = table.view().map.clone();
-            let keyspace = map.keyspace(self.keyspace.id);
-            let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
-            let mut parts = Vec::new();
-            for group in map.groups_of(keyspace.id) {
-                let slots = keyspace.slots.set_of(group);
-                if !slots.is_empty() {
-                    parts.push(self.part(keyspace.clone(), group, slots, limit, asked_by));
-                }
-            }
-            match try_join_all(parts).await {
-                Err(RequestError::WrongGroup { .. }) if table.view().map.version() > map.version() => {}
-                result => return result,
-            }
+    /// Runs one round of reads in parallel.
+    async fn read_round(&mut self) -> Result<(), RequestError> {
+        let asked_by = self.span.context().filter(|_| self.rounds < ROUNDS_TRACED);
+        self.rounds += 1;
+        let dispatch = &self.service.dispatch;
+        let map = dispatch.table.view().map.clone();
+        let keyspace = map.keyspace(self.keyspace.id);
+        let keyspace = keyspace.ok_or_else(|| map.missing_keyspace(&self.keyspace.name))?;
+        if self.assigned.replace(map.version()) != Some(map.version()) {
+            let groups = map.groups_of(keyspace.id);
+            self.merge
+                .assign(groups.map(|group| (group, keyspace.slots.set_of(group))));
         }
+        let mut responses = FuturesUnordered::new();
+        for read in self.merge.plan() {
+            let request = self.request(keyspace.clone(), &read);
+            responses.push(async move { (read, dispatch.ask(request, asked_by).await) });
+        }
+        while let Some((read, response)) = responses.next().await {
+            let Answered { answer, receipt } = match response {
+                Err(RequestError::WrongGroup { .. }) if dispatch.table.view().map.version() > map.version() => continue,
+                response => response?,
+            };
+            let (rows, next) = rows_of(answer, &read.start)?;
+            self.merge.add(read.group, rows, next);
+            self.receipts.insert(read.group, receipt.into());
+        }
+        Ok(())
     }
 
-    async fn part(
-        &self,
-        keyspace: Arc<Keyspace>,
-        group: GroupId,
-        slots: SlotSet,
-        limit: u32,
-        asked_by: Option<TraceContext>,
-    ) -> Result<GroupRows, RequestError> {
-        let mut start = self.start.clone();
-        loop {
-            let query = Query::Scan {
-                start,
-                end: self.end.clone(),
-                limit,
-                max_bytes: BYTES_PER_GROUP.min(limits::MAX_SCAN_BYTES),
-            };
-            let operation = self.consistency.request_of_slots(group, slots, query);
-            let request = RoutedRequest {
-                keyspace: keyspace.clone(),
-                group,
-                operation,
-                kind: self.consistency.kind(group),
-                name: "scan",
-                until: self.until,
-                passthrough: false,
-                in_doubt: false,
-                session: None,
-            };
-            let answered = self.service.dispatch.ask(request, asked_by).await?;
-            let (rows, next): (Vec<_>, _) = match answered.answer {
-                Answer::Rows { rows, next } => {
-                    let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
-                    (rows.collect(), next)
-                }
-                Answer::ObjectRows { rows, next } => {
-                    let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
-                    (rows.collect(), next)
-                }
-                other => return Err(unexpected(&other)),
-            };
-            match next {
-                Some(next) if rows.is_empty() => start = next,
-                next => {
-                    return Ok(GroupRows {
-                        rows,
-                        complete: next.is_none(),
-                        receipt: answered.receipt,
-                    });
-                }
-            }
+    fn request(&self, keyspace: Arc<Keyspace>, read: &Read) -> RoutedRequest {
+        let query = Query::Scan {
+            start: read.start.clone(),
+            end: self.end.clone(),
+            limit: read.limit,
+            max_bytes: read.max_bytes,
+        };
+        RoutedRequest {
+            keyspace,
+            group: read.group,
+            operation: self.consistency.request_of_slots(read.group, read.slots, query),
+            kind: self.consistency.kind(read.group),
+            name: "scan",
+            until: self.until,
+            passthrough: false,
+            in_doubt: false,
+            session: None,
         }
     }
 }
 
-/// Merges the groups' rows in key order. If some groups returned only part of the range, the result ends at the
-/// smallest of their last keys. Returns the rows and whether they cover the whole range.
-fn merge(parts: Vec<GroupRows>) -> (Vec<(Bytes, KeyValues)>, bool) {
-    let complete_up_to = parts
-        .iter()
-        .filter(|part| !part.complete)
-        .filter_map(|part| part.rows.last())
-        .map(|(key, _)| key.clone())
-        .min();
-    let mut rows: Vec<_> = parts.into_iter().flat_map(|part| part.rows).collect();
-    rows.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    if let Some(complete_up_to) = &complete_up_to {
-        rows.truncate(rows.partition_point(|(key, _)| key <= complete_up_to));
+/// Returns the rows of a response, and the start of the next read. That key must be above `start`, or the scan would
+/// never end.
+fn rows_of(answer: Answer, start: &Bytes) -> Result<(Vec<Row>, Option<Bytes>), RequestError> {
+    let advances = |next: &Option<Bytes>| next.as_ref().is_none_or(|next| next > start);
+    match answer {
+        Answer::Rows { rows, next } if advances(&next) => {
+            let rows = rows.into_iter().map(|(key, value)| (key, Some(value).into()));
+            Ok((rows.collect(), next))
+        }
+        Answer::ObjectRows { rows, next } if advances(&next) => {
+            let rows = rows.into_iter().map(|(key, siblings)| (key, siblings.into()));
+            Ok((rows.collect(), next))
+        }
+        other => Err(unexpected(&other)),
     }
-    (rows, complete_up_to.is_none())
-}
-
-/// Returns how many of the first rows fit into a page, at least 1.
-fn fitting(rows: &[(Bytes, KeyValues)]) -> usize {
-    let sizes = rows.iter().map(|(key, found)| {
-        let siblings: usize = found.siblings.iter().map(Message::encoded_len).sum();
-        key.len() + found.value.as_ref().map_or(0, |value| value.value.len()) + siblings + found.context.len()
-    });
-    let totals = sizes.scan(0, |total, size| {
-        *total += size;
-        Some(*total)
-    });
-    totals.take_while(|total| *total <= PAGE_BYTES).count().max(1)
 }
 
 /// Returns the smallest key above `key`.
@@ -293,17 +243,17 @@ fn range(start: Bytes, end: Bytes, prefix: &Bytes) -> Result<(Bytes, Bytes), Req
     Ok((start, end))
 }
 
+/// Returns the resume token for the rows after `key`.
 pub(crate) fn token(key: &[u8]) -> Bytes {
-    let mut token = Vec::with_capacity(key.len() + 1);
-    token.push(TOKEN_VERSION);
-    token.extend_from_slice(key);
-    token.into()
+    [&[RESUME_AFTER], key].concat().into()
 }
 
-fn resume_after(token: &Bytes) -> Result<Option<Bytes>, RequestError> {
-    match token.first() {
-        None => Ok(None),
-        Some(&TOKEN_VERSION) => Ok(Some(token.slice(1..))),
+/// Returns the first key that a scan with this resume token may return.
+fn resume_at(token: &Bytes) -> Result<Bytes, RequestError> {
+    match token.split_first() {
+        None => Ok(Bytes::new()),
+        Some((&RESUME_AFTER, key)) => Ok(successor(key)),
+        Some((&RESUME_AT, _)) => Ok(token.slice(1..)),
         Some(_) => Err(RequestError::Invalid {
             reason: "this release cannot read the resume token; start the scan again".into(),
         }),
@@ -313,87 +263,6 @@ fn resume_after(token: &Bytes) -> Result<Option<Bytes>, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Epoch, Index, Level, MapVersion, Mode, NodeId, Role, StalenessBasis, Version, Versioned};
-    use std::time::Duration;
-
-    fn part(keys: &[&str], complete: bool) -> GroupRows {
-        let receipt = Receipt {
-            mode: Mode::Sync,
-            asked: Level::Eventual,
-            achieved: Level::Eventual,
-            group: GroupId(1),
-            replica: NodeId(1),
-            role: Role::Primary,
-            epoch: Epoch(1),
-            index: Index(1),
-            acknowledged_by: Vec::new(),
-            durable: false,
-            staleness: None,
-            basis: StalenessBasis::None,
-            map_version: MapVersion(1),
-            rounds: 0,
-            elapsed: Duration::ZERO,
-            quorum: None,
-        };
-        let value = Versioned {
-            value: Bytes::new(),
-            version: Version(1),
-            expires_at_ms: 0,
-        };
-        let rows = keys
-            .iter()
-            .map(|key| (Bytes::copy_from_slice(key.as_bytes()), Some(value.clone()).into()))
-            .collect();
-        GroupRows {
-            rows,
-            complete,
-            receipt,
-        }
-    }
-
-    #[test]
-    fn a_page_respects_its_size_limit_but_has_at_least_one_row() {
-        let row = |bytes: usize| {
-            let value = Versioned {
-                value: vec![0; bytes].into(),
-                version: Version(1),
-                expires_at_ms: 0,
-            };
-            (Bytes::from_static(b"k"), KeyValues::from(Some(value)))
-        };
-        let third = PAGE_BYTES / 3 - 1;
-        assert_eq!(
-            fitting(&[row(third), row(third), row(third)]),
-            3,
-            "three rows fill the page"
-        );
-        assert_eq!(fitting(&[row(third), row(third), row(third), row(1)]), 3);
-        assert_eq!(fitting(&[row(PAGE_BYTES), row(0)]), 1);
-    }
-
-    fn keys(rows: &[(Bytes, KeyValues)]) -> Vec<String> {
-        rows.iter()
-            .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
-            .collect()
-    }
-
-    #[test]
-    fn merged_rows_end_at_the_smallest_last_key_of_the_incomplete_parts() {
-        let (rows, complete) = merge(vec![
-            part(&["a", "d"], false),
-            part(&["b", "c", "e"], true),
-            part(&["c1"], false),
-        ]);
-        assert_eq!(keys(&rows), ["a", "b", "c", "c1"]);
-        assert!(!complete);
-    }
-
-    #[test]
-    fn complete_parts_cover_the_whole_range() {
-        let (rows, complete) = merge(vec![part(&["b"], true), part(&[], true), part(&["a"], true)]);
-        assert_eq!(keys(&rows), ["a", "b"]);
-        assert!(complete);
-    }
 
     #[test]
     fn the_range_of_a_prefix_ends_at_the_next_prefix() {
@@ -403,10 +272,10 @@ mod tests {
     }
 
     #[test]
-    fn a_resume_token_continues_after_its_key() {
-        let after = resume_after(&token(b"k")).unwrap().unwrap();
-        assert_eq!(successor(&after).as_ref(), b"k\0");
-        assert!(resume_after(&Bytes::from_static(b"\x09k")).is_err());
-        assert_eq!(resume_after(&Bytes::new()).unwrap(), None);
+    fn a_resume_token_continues_after_or_at_its_key() {
+        assert_eq!(resume_at(&token(b"k")).unwrap(), "k\0");
+        assert_eq!(resume_at(&Bytes::from_static(&[RESUME_AT, b'k'])).unwrap(), "k");
+        assert!(resume_at(&Bytes::from_static(b"\x09k")).is_err());
+        assert_eq!(resume_at(&Bytes::new()).unwrap(), "");
     }
 }

@@ -466,7 +466,7 @@ async fn a_scan(world: &World, client: &Client, collector: &Collector) -> u128 {
     id
 }
 
-/// A long scan must create spans only for its first 8 pages. Later pages only increase the page count in the scan's
+/// A long scan must create spans only for its first 8 rounds of reads. Later ones only increase the page count in its
 /// span.
 async fn a_long_scan(client: &Client, collector: &Collector) -> u128 {
     const FOLLOWED: usize = 8;

@@ -342,9 +342,11 @@ async fn a_retry_of_a_coalesced_write_is_recognized() {
     let keyed = |number: u64| v1::PutRequest {
         idempotency: Some(v1::IdempotencyKey {
             client: identity.client,
-            sequence: number + 1,
-            issued_at_ms: identity.issued_at_ms,
-            ..Default::default()
+            // The id is a day old, the numbers arrive out of order, and the marks are wrong. None of that matters.
+            sequence: 50 - number,
+            issued_at_ms: identity.issued_at_ms - 86_400_000,
+            low_water: 50 - number,
+            tracked: false,
         }),
         ..write("accounts", format!("k{number}"), "v")
     };

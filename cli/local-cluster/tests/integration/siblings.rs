@@ -215,3 +215,22 @@ async fn a_smart_client_uses_the_other_replicas_while_one_is_down() {
     assert_eq!(values(&carts, "a").await, ["2"]);
     cluster.stop().await;
 }
+
+/// A group returns a row above the router's byte limit only when the router asks for its key.
+#[tokio::test]
+async fn a_scan_returns_rows_of_the_largest_size_between_small_ones() {
+    let cluster = start(3).await;
+    for mode in [Mode::Sync, Mode::Leaderless] {
+        let name = mode.to_string();
+        let keyspace = create(&cluster, &name, mode, None).await.keyspace(&name);
+        let sizes = [1 << 20, 1, 1, 1 << 20, 1 << 20, 1, 500, 1 << 20];
+        for (number, size) in sizes.iter().enumerate() {
+            keyspace.put(format!("k{number}"), "v".repeat(*size)).await.unwrap();
+        }
+        for limit in [1, 5, sizes.len()] {
+            let rows = keyspace.scan(Range::all()).limit(limit as u64).rows();
+            let found: Vec<_> = rows.map(|row| row.unwrap().value.value.len()).collect().await;
+            assert_eq!(found, sizes[..limit], "{mode}");
+        }
+    }
+}

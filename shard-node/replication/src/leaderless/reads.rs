@@ -19,9 +19,8 @@ use std::time::Duration;
 
 /// Maximum size of the objects that a get of several keys returns.
 const GET_BYTES: usize = 8 * 1024 * 1024;
-/// One round of a scan examines this many records more than it may return, because some have no value.
-const SKIPPED_RECORDS: usize = 64;
-/// The same for the second round, which follows if the first found no row. There is no third round.
+/// If the first round of a scan finds no row, a second one examines this many records more than it may return. There is
+/// no third round. The first round examines no extra records, because peers would send them again for the next page.
 const SKIPPED_IN_SECOND_ROUND: usize = 512;
 
 /// The response to a read as the local store gave it at one moment.
@@ -101,7 +100,7 @@ impl Core {
             responders: Vec::new(),
             bases: VersionVector::new(),
             cut: None,
-            skips: SKIPPED_RECORDS,
+            skips: 0,
             clock: VersionVector::new(),
             missing: Vec::new(),
             sought: Vec::new(),
@@ -358,7 +357,8 @@ impl Core {
                 continue;
             }
             // The router asks many groups at once. It gets a large row only by asking for it.
-            if rows.len() == limit || (record.len() > *max_bytes as usize && key != *start) {
+            let is_asked_for = key == *start && read.skips == 0;
+            if rows.len() == limit || (record.len() > *max_bytes as usize && !is_asked_for) {
                 return Ok(Some(Answer::ObjectRows { rows, next: Some(key) }));
             }
             let object = decode_stored(&record)?;
@@ -368,10 +368,7 @@ impl Core {
                 rows.push((key, siblings));
             }
         }
-        let Some(next) = next
-            .clone()
-            .filter(|_| rows.is_empty() && read.skips == SKIPPED_RECORDS)
-        else {
+        let Some(next) = next.clone().filter(|_| rows.is_empty() && read.skips == 0) else {
             return Ok(Some(Answer::ObjectRows { rows, next }));
         };
         (*start, read.skips) = (next, SKIPPED_IN_SECOND_ROUND);

@@ -212,12 +212,16 @@ impl StateMachine {
                 .filter(|_| !self.bugs.has(Bug::MarkersStay))
                 .map(MovedRecord::Marker))
         };
-        for record in store.range(Space::State, &first, &end) {
+        for record in store.records(Space::State, &first, &end) {
             let (key, value) = record?;
             let own = key.slice(STATE_PREFIX..);
             if page.is_full() {
                 return Ok(ControlFlow::Break(own));
             }
+            let Some(value) = value else {
+                page.overhead += skip_cost(&key, &[]);
+                continue;
+            };
             let moved = match decode_with(own, decode).map_err(|e| damaged("key of a moving record", e))? {
                 Listed::Outcome(id, sequence) => client(id, Some(sequence))?,
                 Listed::Mark(id) => client(id, None)?,

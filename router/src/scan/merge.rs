@@ -1,0 +1,384 @@
+//! Decides what a scan reads next, and merges the rows of the groups in key order.
+//!
+//! Each group has a buffer of rows, and a key at which its next read starts. The smallest of these keys is the
+//! **frontier**. The rows below it have no gaps and can be returned. The other rows stay in their buffers, so the scan
+//! reads each row once.
+//!
+//! A group returns a row above the byte limit only if the read starts at that row's key. The scan therefore learns the
+//! keys of large rows first, and reads only those that it needs next.
+
+use bytes::Bytes;
+use fulcrum_common::wire::kv::KeyValues;
+use fulcrum_types::{GroupId, SlotSet};
+use prost::Message;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+/// While the buffers hold this many bytes, the scan reads only the group at the frontier. One read of every group fills
+/// half of it.
+const BUFFER_BYTES: usize = 12 * 1024 * 1024;
+/// Limits of one read.
+const READ_ROWS: u64 = 512;
+const READ_BYTES: usize = 1024 * 1024;
+/// Byte limit of a group's first read if the scan needs fewer rows than there are groups.
+const PEEK_BYTES: usize = 256;
+/// Maximum number of reads at a time, except for the first read of each group. Each can return a row of any size.
+const PARALLEL_READS: u64 = 8;
+/// A page is worth sending with this many rows, or with a third of [`PAGE_BYTES`].
+const PAGE_ROWS: usize = 512;
+/// Maximum size of a page, unless a single row is larger. With all other fields, the message stays below 4 MiB, which
+/// is the default limit of most clients.
+const PAGE_BYTES: usize = 3 * 1024 * 1024;
+/// Estimated size of a row without its key and values.
+const ROW_BYTES: usize = 32;
+
+pub(super) type Row = (Bytes, KeyValues);
+
+/// A request to one group.
+pub(super) struct Read {
+    pub(super) group: GroupId,
+    pub(super) slots: SlotSet,
+    pub(super) start: Bytes,
+    pub(super) limit: u32,
+    pub(super) max_bytes: u32,
+}
+
+/// Rows for the client.
+#[derive(Default)]
+pub(super) struct Page {
+    pub(super) rows: Vec<Row>,
+    bytes: usize,
+    /// The next row did not fit.
+    is_full: bool,
+}
+
+impl Page {
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_full || self.rows.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES / 3
+    }
+}
+
+struct Buffer {
+    slots: SlotSet,
+    rows: VecDeque<Row>,
+    bytes: usize,
+    /// The number of buffered rows and the size of each response. One row keeps its whole response in memory.
+    responses: VecDeque<(usize, usize)>,
+    /// Start of the next read. `None` if the group has no more rows.
+    next: Option<Bytes>,
+    was_read: bool,
+}
+
+impl Buffer {
+    fn pop(&mut self) -> Option<Row> {
+        let (row, (rows, _)) = (self.rows.pop_front()?, self.responses.front_mut()?);
+        self.bytes -= size(&row);
+        *rows -= 1;
+        if *rows == 0 {
+            self.responses.pop_front();
+        }
+        Some(row)
+    }
+}
+
+/// The state of a scan between its reads.
+pub(super) struct Merge {
+    buffers: BTreeMap<GroupId, Buffer>,
+    /// All rows below this key were returned.
+    position: Bytes,
+    /// Number of rows that may still be returned.
+    left: u64,
+    returned: u64,
+    /// The group that was last at the frontier, and for how many further rounds it has stayed there.
+    streak: (GroupId, u32),
+}
+
+impl Merge {
+    pub(super) fn new(start: Bytes, limit: u64) -> Self {
+        Self {
+            buffers: BTreeMap::new(),
+            position: start,
+            left: limit,
+            returned: 0,
+            streak: (GroupId(0), 0),
+        }
+    }
+
+    /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
+    /// comes from exactly one group.
+    pub(super) fn assign(&mut self, groups: impl Iterator<Item = (GroupId, SlotSet)>) {
+        let mut before = std::mem::take(&mut self.buffers);
+        for (group, slots) in groups.filter(|(_, slots)| !slots.is_empty()) {
+            let kept = before.remove(&group).filter(|buffer| buffer.slots == slots);
+            let buffer = kept.unwrap_or_else(|| Buffer {
+                slots,
+                rows: VecDeque::new(),
+                bytes: 0,
+                responses: VecDeque::new(),
+                next: Some(self.position.clone()),
+                was_read: false,
+            });
+            self.buffers.insert(group, buffer);
+        }
+    }
+
+    pub(super) fn position(&self) -> &Bytes {
+        &self.position
+    }
+
+    /// Whether the scan has returned all rows of its range.
+    pub(super) fn is_exhausted(&self) -> bool {
+        let mut buffers = self.buffers.values();
+        buffers.all(|buffer| buffer.next.is_none() && buffer.rows.is_empty())
+    }
+
+    /// Whether the scan has reached its limit or the end of its range.
+    pub(super) fn is_finished(&self) -> bool {
+        self.left == 0 || self.is_exhausted()
+    }
+
+    fn buffered(&self) -> usize {
+        let responses = self.buffers.values().flat_map(|buffer| &buffer.responses);
+        responses.map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Plans one round of reads. Call it when [`Self::fill`] has taken all rows below the frontier.
+    pub(super) fn plan(&mut self) -> Vec<Read> {
+        let open = self.buffers.iter();
+        let open = open.filter_map(|(group, buffer)| Some((buffer.next.as_ref()?, *group, buffer)));
+        let mut open: Vec<_> = open.collect();
+        open.sort_unstable_by_key(|(next, ..)| *next);
+        let Some(&(_, first, _)) = open.first() else {
+            return Vec::new();
+        };
+        // Reads grow with the number of returned rows, because a client can cancel the scan at any time.
+        let wanted = self.left.min(self.returned.max(PAGE_ROWS as u64));
+        // One standard deviation above a group's expected share saves most further rounds.
+        let share = wanted.div_ceil(open.len() as u64);
+        let rows = (share + share.saturating_sub(1).isqrt()).min(READ_ROWS);
+        let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
+        let free = BUFFER_BYTES.saturating_sub(self.buffered());
+        // Consecutive keys with one partition key are all in one group. Its reads double while it stays at the frontier.
+        let doublings = if self.streak.0 == first { self.streak.1 + 1 } else { 0 }.min(9);
+        self.streak = (first, doublings);
+        let mut reads = Vec::new();
+        for &(start, group, buffer) in &open {
+            let is_low = (2 * buffer.rows.len() as u64) < rows && 2 * buffer.bytes < bytes;
+            let has_room = free > 0 && (reads.len() as u64) < PARALLEL_READS.min(self.left);
+            let (limit, max_bytes) = match buffer.was_read {
+                false if wanted < open.len() as u64 => (1, PEEK_BYTES),
+                false => (rows, bytes),
+                true if group == first => (rows << doublings, (bytes << doublings).min(free.max(bytes))),
+                true if is_low && has_room => (rows, bytes),
+                true => continue,
+            };
+            reads.push(Read {
+                group,
+                slots: buffer.slots,
+                start: start.clone(),
+                limit: limit.min(READ_ROWS).min(self.left) as u32,
+                max_bytes: max_bytes.min(READ_BYTES) as u32,
+            });
+        }
+        reads
+    }
+
+    /// Adds the response to a read. It covers the keys below `next`.
+    pub(super) fn add(&mut self, group: GroupId, rows: Vec<Row>, next: Option<Bytes>) {
+        if let Some(buffer) = self.buffers.get_mut(&group) {
+            let bytes = rows.iter().map(size).sum();
+            buffer.bytes += bytes;
+            buffer.responses.extend((bytes > 0).then_some((rows.len(), bytes)));
+            buffer.rows.extend(rows);
+            // Copy the key, because it shares the memory of the whole response.
+            (buffer.next, buffer.was_read) = (next.as_deref().map(Bytes::copy_from_slice), true);
+        }
+    }
+
+    /// Moves the rows below the frontier into `page`, as far as they fit.
+    pub(super) fn fill(&mut self, page: &mut Page) {
+        let frontier = self.buffers.values().filter_map(|buffer| buffer.next.clone()).min();
+        let mut buffers: Vec<_> = self.buffers.values_mut().collect();
+        let head = |buffer: &Buffer, number: usize| {
+            let (key, _) = buffer.rows.front()?;
+            let is_gapless = frontier.as_ref().is_none_or(|frontier| key < frontier);
+            is_gapless.then(|| Reverse((key.clone(), number)))
+        };
+        let heads = buffers.iter().enumerate();
+        let mut heads: BinaryHeap<_> = heads.filter_map(|(number, buffer)| head(buffer, number)).collect();
+        while let Some(Reverse((key, number))) = heads.pop() {
+            let buffer = &mut *buffers[number];
+            let bytes = buffer.rows.front().map_or(0, size);
+            page.is_full = self.left == 0 || (page.bytes + bytes > PAGE_BYTES && !page.rows.is_empty());
+            if page.is_full {
+                self.position = key;
+                return;
+            }
+            page.rows.extend(buffer.pop());
+            page.bytes += bytes;
+            (self.left, self.returned) = (self.left - 1, self.returned + 1);
+            heads.extend(head(buffer, number));
+        }
+        if let Some(frontier) = frontier {
+            self.position = frontier;
+        }
+    }
+}
+
+fn size((key, found): &Row) -> usize {
+    let siblings: usize = found.siblings.iter().map(Message::encoded_len).sum();
+    let value = found.value.as_ref().map_or(0, |value| value.value.len());
+    ROW_BYTES + key.len() + value + siblings + found.context.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fulcrum_types::{Slot, Version, Versioned};
+
+    const MIB: usize = 1024 * 1024;
+
+    /// A keyspace whose keys are the numbers below `keys`.
+    struct Keyspace {
+        keys: u64,
+        groups: u64,
+        value: Bytes,
+        /// Number of consecutive keys that share a slot.
+        run: u64,
+        /// Keys below this one are deleted.
+        deleted: u64,
+        /// Slots below this one have moved to group 1.
+        moved: u16,
+    }
+
+    #[derive(Debug, Default)]
+    struct Cost {
+        rows: u64,
+        rounds: u64,
+        most_buffered: usize,
+    }
+
+    fn keyspace(keys: u64, groups: u64, value_bytes: usize) -> Keyspace {
+        Keyspace {
+            keys,
+            groups,
+            value: vec![0; value_bytes].into(),
+            run: 1,
+            deleted: 0,
+            moved: 0,
+        }
+    }
+
+    fn key(number: u64) -> Bytes {
+        number.to_be_bytes().to_vec().into()
+    }
+
+    impl Keyspace {
+        fn slot(&self, number: u64) -> Slot {
+            let mixed = (number / self.run).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            Slot(((mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93) >> 54) as u16)
+        }
+
+        fn slots(&self) -> impl Iterator<Item = (GroupId, SlotSet)> {
+            let mut groups = vec![SlotSet::EMPTY; self.groups as usize];
+            for slot in 0..1024 {
+                let group = if slot < self.moved {
+                    0
+                } else {
+                    usize::from(slot) % groups.len()
+                };
+                groups[group].insert(Slot(slot));
+            }
+            (1..).map(GroupId).zip(groups)
+        }
+
+        /// Responds like a shard-node that examines at most 100 deleted keys per read.
+        fn read(&self, read: &Read) -> (Vec<Row>, Option<Bytes>) {
+            let start = u64::from_be_bytes(read.start[..].try_into().unwrap());
+            let numbers = (start..self.keys).filter(|number| read.slots.contains(self.slot(*number)));
+            let mut rows = Vec::new();
+            for (examined, number) in numbers.enumerate() {
+                let is_large = (rows.len() + 1) * (8 + self.value.len()) > read.max_bytes as usize;
+                let is_full = rows.len() == read.limit as usize || (is_large && number != start);
+                if examined - rows.len() == 100 || (is_full && number >= self.deleted) {
+                    return (rows, Some(key(number)));
+                }
+                let value = Versioned {
+                    value: self.value.clone(),
+                    version: Version(1),
+                    expires_at_ms: 0,
+                };
+                rows.extend((number >= self.deleted).then(|| (key(number), Some(value).into())));
+            }
+            (rows, None)
+        }
+
+        /// Scans up to `limit` rows and checks them. `moves` slots move before each round.
+        fn scan(&mut self, limit: u64, moves: u16) -> Cost {
+            let (mut merge, mut cost, mut keys) = (Merge::new(key(0), limit), Cost::default(), Vec::new());
+            merge.assign(self.slots());
+            while !merge.is_finished() {
+                let mut page = Page::default();
+                merge.fill(&mut page);
+                assert!(page.bytes <= PAGE_BYTES);
+                keys.extend(page.rows.iter().map(|(key, _)| key.clone()));
+                if page.is_full || merge.is_finished() {
+                    continue;
+                }
+                if moves > 0 {
+                    self.moved = (self.moved + moves).min(1024);
+                    merge.assign(self.slots());
+                }
+                cost.rounds += 1;
+                for read in merge.plan() {
+                    let (rows, next) = self.read(&read);
+                    cost.rows += rows.len() as u64;
+                    merge.add(read.group, rows, next);
+                }
+                cost.most_buffered = cost.most_buffered.max(merge.buffered());
+            }
+            let expected = (self.deleted..self.keys).take(limit as usize).map(key);
+            assert!(
+                keys.into_iter().eq(expected),
+                "rows are missing, repeated or out of order"
+            );
+            cost
+        }
+    }
+
+    #[test]
+    fn a_long_scan_reads_each_row_once_within_its_memory() {
+        for (keys, value_bytes) in [(10_000, 10), (3_000, 20_000), (400, MIB)] {
+            for (groups, run) in [(1, 1), (2, 1), (127, 1), (127, 50)] {
+                let mut keyspace = keyspace(keys, groups, value_bytes);
+                keyspace.run = run;
+                let cost = keyspace.scan(u64::MAX, 0);
+                assert_eq!(cost.rows, keys);
+                assert!(cost.most_buffered <= 21 * MIB, "{groups} groups: {cost:?}");
+                assert!(cost.rounds <= 400, "{groups} groups: {cost:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_short_scan_reads_little_more_than_it_returns() {
+        for (limit, value_bytes, most) in [(1, MIB, 1), (10, 20_000, 20), (10, 10, 64 + 20), (1_000, 10, 1_400)] {
+            let cost = keyspace(10_000, 64, value_bytes).scan(limit, 0);
+            assert!(cost.rows <= most && cost.rounds <= 20, "limit {limit}: {cost:?}");
+        }
+    }
+
+    #[test]
+    fn a_scan_continues_after_empty_responses() {
+        let mut keyspace = keyspace(6_000, 8, 10);
+        keyspace.deleted = 5_000;
+        assert_eq!(keyspace.scan(u64::MAX, 0).rows, 1_000);
+    }
+
+    #[test]
+    fn a_slot_move_repeats_only_the_buffers_of_its_two_groups() {
+        let cost = keyspace(5_000, 64, 20_000).scan(u64::MAX, 1);
+        assert!(cost.rows > 5_000 && cost.rows <= 5_000 + 16 * cost.rounds, "{cost:?}");
+        keyspace(300, 8, MIB).scan(u64::MAX, 16);
+    }
+}
