@@ -278,8 +278,9 @@ impl Admin {
         keyspace(self.call(request).await?)
     }
 
-    /// Starts to change the mode, replication factor, default level or `min_in_sync` of a keyspace. The cluster
-    /// completes the change in the background. [`KeyspaceInfo::becoming`] is `None` once the change is complete.
+    /// Starts to change the mode, replication factor, default level, `min_in_sync` or `wait_after_restart` of a
+    /// keyspace. The cluster completes the change in the background. [`KeyspaceInfo::becoming`] is `None` once the
+    /// change is complete.
     ///
     /// # Errors
     /// The options contradict each other or cannot be changed, or there are too few nodes.

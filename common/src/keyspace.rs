@@ -150,6 +150,9 @@ pub struct KeyspaceOptions {
     pub tombstone_retention: Duration,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
+    /// In `sync`, `raft` and `paxos`: a restarted replica takes part in an election only after enough other members
+    /// have reported their logs. One older copy of a disk then loses no acknowledged write.
+    pub wait_after_restart: bool,
     /// In `leaderless`: what happens to concurrent writes of one key.
     pub conflicts: Conflicts,
     /// In `leaderless`: the number of replicas that store a write before it is acknowledged. 0 in other modes.
@@ -188,6 +191,7 @@ impl KeyspaceOptions {
             idempotency_retention: Duration::from_secs(10 * 60),
             tombstone_retention: Duration::from_secs(10 * 60),
             timing: Timing::default(),
+            wait_after_restart: false,
             conflicts: Conflicts::default(),
             write_quorum: quorum,
             read_quorum: quorum,
@@ -245,6 +249,10 @@ impl KeyspaceOptions {
             self.validate_voting()?;
         }
         self.validate_leaderless()?;
+        if self.wait_after_restart && !self.mode.is_ordered() {
+            let reason = "a leaderless keyspace has no elections; omit wait_after_restart";
+            return Err(contradiction("mode = leaderless", "wait_after_restart = true", reason));
+        }
         if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
             return Err(value("delimiter", "use one visible ASCII character"));
         }
@@ -332,6 +340,8 @@ pub struct KeyspaceSpec {
     pub lease: Option<Duration>,
     /// How long after a heartbeat a backup promises not to campaign for primary.
     pub grace: Option<Duration>,
+    /// Whether a restarted replica waits for the other members before it takes part in an election.
+    pub wait_after_restart: Option<bool>,
     /// In `leaderless`: `siblings` (the default), `last_writer_wins` or `counter`.
     pub conflicts: Option<String>,
     /// In `leaderless`: the number of replicas that store a write before it is acknowledged.
@@ -370,6 +380,7 @@ impl KeyspaceSpec {
             conflicts,
             write_quorum: self.write_quorum.unwrap_or(defaults.write_quorum),
             read_quorum: self.read_quorum.unwrap_or(defaults.read_quorum),
+            wait_after_restart: self.wait_after_restart.unwrap_or(defaults.wait_after_restart),
             default_level,
             delimiter,
             groups: self.groups.unwrap_or(defaults.groups),

@@ -644,6 +644,7 @@ fn chosen(spec: Option<&v1::KeyspaceSpec>) -> serde_json::Value {
         "heartbeat_ms": spec.heartbeat_ms,
         "lease_ms": spec.lease_ms,
         "grace_ms": spec.grace_ms,
+        "wait_after_restart": spec.wait_after_restart,
         "conflicts": spec.conflicts,
         "write_quorum": spec.write_quorum,
         "read_quorum": spec.read_quorum,

@@ -224,6 +224,15 @@ impl Effects {
             Observation::MajorityChanged { group, .. } => {
                 tracing::info!(%group, keyspace, "a majority of the voters is reachable again");
             }
+            Observation::WaitsAfterRestart { group, members } => {
+                tracing::warn!(
+                    %group,
+                    keyspace,
+                    ?members,
+                    "this restarted replica takes no part in elections, because these members may hold writes that it \
+                     lacks; start them, or see docs/runbooks/group-without-primary.md"
+                );
+            }
             Observation::DataDiscarded { group } => {
                 tracing::warn!(
                     %group,
@@ -261,6 +270,7 @@ fn group_of(observation: &Observation) -> GroupId {
         O::RoleChanged { group, .. }
         | O::ElectionStarted { group, .. }
         | O::MajorityChanged { group, .. }
+        | O::WaitsAfterRestart { group, .. }
         | O::TookOver { group, .. }
         | O::FirstAcknowledgement { group, .. }
         | O::Evicted { group, .. }

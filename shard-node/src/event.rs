@@ -60,11 +60,15 @@ pub enum Event {
         /// The response, or the error.
         result: Result<Answered, RequestError>,
     },
-    /// The disk version that the metadata store has recorded for this node. It arrives before the first map.
+    /// The disk version that the metadata store has recorded for this node. It arrives before the first map, unless
+    /// [`Event::DiskVersionUnknown`] does.
     DiskVersion {
         /// The recorded version. 0 means none.
         recorded: u64,
     },
+    /// The node starts without the metadata store. Until [`Event::DiskVersion`] arrives, its replicas behave as with
+    /// the keyspace option `wait_after_restart`. Must arrive before the first map.
+    DiskVersionUnknown,
     /// A cluster map from a read or a watch of the metadata store. The node ignores maps older than its current map.
     Map(Arc<ClusterMap>),
     /// A group's configuration in the metadata store. It may be outdated or repeated.
@@ -220,6 +224,13 @@ pub enum Observation {
         group: GroupId,
         /// The voters that do not answer. Empty if a majority answers again.
         missing: Vec<NodeId>,
+    },
+    /// A restarted replica takes no part in elections until other members have answered.
+    WaitsAfterRestart {
+        /// The group.
+        group: GroupId,
+        /// The members that have not answered, or have a longer log.
+        members: Vec<NodeId>,
     },
     /// A new primary on this node started to serve. The group is available again.
     TookOver {

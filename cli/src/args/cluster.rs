@@ -14,7 +14,8 @@ pub enum KeyspaceCommand {
                             fulcrum keyspace create carts --mode leaderless --write-quorum 1 --read-quorum 1"
     )]
     Create(KeyspaceCreateArgs),
-    /// Change the mode, replication factor, default level or min_in_sync of a keyspace while it serves requests
+    /// Change the mode, replication factor, default level, min_in_sync or wait_after_restart of a keyspace while it
+    /// serves requests
     ///
     /// Unless you have customized them, min_in_sync and the default level adjust to the new mode and replication
     /// factor. A mode change from sync or async waits until all replicas are in sync. To cancel the change, run the
@@ -134,6 +135,11 @@ pub struct KeyspaceCreateArgs {
     /// How long a backup waits without a heartbeat before it may take over [default: 1300ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub grace: Option<Duration>,
+    /// Sync, raft and paxos keyspaces: a restarted replica takes part in an election only after the other members have
+    /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
+    /// [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub wait_after_restart: Option<bool>,
 }
 
 /// Arguments of `fulcrum keyspace alter`.
@@ -154,6 +160,10 @@ pub struct KeyspaceAlterArgs {
     /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
     #[arg(long, group = "change", value_name = "N")]
     pub min_in_sync: Option<u32>,
+    /// Sync, raft and paxos keyspaces: a restarted replica takes part in an election only after the other members have
+    /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
+    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub wait_after_restart: Option<bool>,
     /// How long to wait until the change is complete. The cluster continues the change after this time
     #[arg(long, value_parser = positive, value_name = "TIME", default_value = "1m")]
     pub wait: Duration,

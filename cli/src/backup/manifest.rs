@@ -123,6 +123,8 @@ pub struct KeyspaceSettings {
     pub lease: Duration,
     #[serde(with = "duration")]
     pub grace: Duration,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wait_after_restart: bool,
 }
 
 impl From<&KeyspaceOptions> for KeyspaceSettings {
@@ -144,6 +146,7 @@ impl From<&KeyspaceOptions> for KeyspaceSettings {
             heartbeat: options.timing.heartbeat,
             lease: options.timing.lease,
             grace: options.timing.grace,
+            wait_after_restart: options.wait_after_restart,
         }
     }
 }
@@ -179,6 +182,7 @@ impl KeyspaceSettings {
             heartbeat: Some(self.heartbeat),
             lease: Some(self.lease),
             grace: Some(self.grace),
+            wait_after_restart: Some(self.wait_after_restart),
         }
     }
 }

@@ -63,6 +63,7 @@ fn spec(args: &KeyspaceCreateArgs) -> KeyspaceSpec {
         heartbeat: args.heartbeat,
         lease: args.lease,
         grace: args.grace,
+        wait_after_restart: args.wait_after_restart,
         conflicts: args.conflicts.clone(),
         write_quorum: args.write_quorum,
         read_quorum: args.read_quorum,
@@ -75,6 +76,7 @@ async fn alter(context: &Context, args: &KeyspaceAlterArgs) -> CommandResult {
         mode: args.mode.clone(),
         replication_factor: args.replication_factor,
         default_level: args.default_level.clone(),
+        wait_after_restart: args.wait_after_restart,
         min_in_sync: args.min_in_sync,
         ..KeyspaceSpec::default()
     };
@@ -240,6 +242,7 @@ fn state(keyspace: &KeyspaceInfo) -> String {
 /// Formats the options that `fulcrum keyspace alter` can change.
 fn changeable(options: &KeyspaceOptions) -> String {
     let rules = match options.mode.is_ordered() {
+        true if options.wait_after_restart => format!("min_in_sync {}, wait_after_restart", options.min_in_sync),
         true => format!("min_in_sync {}", options.min_in_sync),
         false => leaderless_rules(options),
     };
@@ -303,6 +306,7 @@ fn options_of(keyspace: &KeyspaceInfo) -> Vec<(&'static str, String)> {
         ("heartbeat", duration::format(options.timing.heartbeat)),
         ("lease", duration::format(options.timing.lease)),
         ("grace", duration::format(options.timing.grace)),
+        ("wait_after_restart", options.wait_after_restart.to_string()),
     ]);
     rows
 }
@@ -342,5 +346,6 @@ fn options_as_json(options: &KeyspaceOptions) -> Value {
         "heartbeat_ms": ms(options.timing.heartbeat),
         "lease_ms": ms(options.timing.lease),
         "grace_ms": ms(options.timing.grace),
+        "wait_after_restart": options.wait_after_restart,
     })
 }

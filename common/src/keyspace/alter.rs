@@ -42,11 +42,12 @@ impl KeyspaceSpec {
             replication_factor: self.replication_factor,
             default_level: self.default_level.clone(),
             min_in_sync: self.min_in_sync,
+            wait_after_restart: self.wait_after_restart,
             ..KeyspaceSpec::default()
         };
         if *self != changeable {
-            let reason = "only mode, replication_factor, default_level and min_in_sync can be changed; \
-                          `fulcrum keyspace scale` changes the number of groups";
+            let reason = "only mode, replication_factor, default_level, min_in_sync and wait_after_restart can be \
+                          changed; `fulcrum keyspace scale` changes the number of groups";
             return Err(value("options", reason));
         }
         let defaults = KeyspaceOptions::of(current.mode, current.replication_factor);
@@ -72,6 +73,7 @@ impl KeyspaceSpec {
             replication_factor: chosen.replication_factor,
             default_level: chosen.default_level,
             min_in_sync: chosen.min_in_sync,
+            wait_after_restart: self.wait_after_restart.unwrap_or(current.wait_after_restart),
             ..current.clone()
         };
         options
@@ -115,6 +117,8 @@ impl Keyspace {
     pub fn begin_alter(&mut self, spec: &KeyspaceSpec) -> Result<(), OptionsError> {
         let target = spec.applied_to(self.target())?;
         let options = &mut self.options;
+        // This option applies at once, because an operator clears it to end the wait of a group without a primary.
+        options.wait_after_restart = target.wait_after_restart;
         // The numbers of `sync` and `async` can be invalid in `raft` and `paxos`, so they wait for the new mode.
         if !options.mode.is_voting() || target.mode.is_voting() {
             options.replication_factor = options.replication_factor.min(target.replication_factor);
@@ -311,6 +315,17 @@ mod tests {
                 assert_eq!(k, keyspace(from));
             }
         }
+    }
+
+    #[test]
+    fn wait_after_restart_applies_at_once_and_survives_other_changes() {
+        let mut k = keyspace(Mode::Sync);
+        alter(&mut k, |spec| spec.wait_after_restart = Some(true)).unwrap();
+        assert!(k.options.wait_after_restart && k.alteration.becoming.is_none());
+        change_mode(&mut k, "raft").unwrap();
+        assert!(k.target().wait_after_restart);
+        alter(&mut k, |spec| spec.wait_after_restart = Some(false)).unwrap();
+        assert!(!k.options.wait_after_restart && !k.target().wait_after_restart);
     }
 
     #[test]

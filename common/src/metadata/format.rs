@@ -39,6 +39,8 @@ struct ConfigurationV1 {
     mode_change: Option<ModeChangeV1>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left_async_in: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unverified: Option<u64>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     leaving_votes: bool,
     /// The version minus the revision of the key. Stored only for groups that have left `raft` or `paxos`.
@@ -194,6 +196,7 @@ pub(super) fn encode_configuration(key: &str, config: &GroupConfiguration) -> Re
         version: config.is_voting().then_some(config.version.0),
         mode_change: config.mode_change.map(ModeChangeV1::of),
         left_async_in: Some(config.left_async_in.0).filter(|epoch| *epoch > 0),
+        unverified: Some(config.unverified.0).filter(|epoch| *epoch > 0),
         leaving_votes: config.leaving_votes,
         version_offset: config.has_left_votes().then(|| config.version_offset()),
     };
@@ -221,6 +224,7 @@ pub(super) fn decode_configuration(
         replicas_version: after_votes.map_or(ConfigVersion::ZERO, |_| revision),
         mode_change: stored.mode_change.map(|change| change.decode(key)).transpose()?,
         left_async_in: Epoch(stored.left_async_in.unwrap_or_default()),
+        unverified: Epoch(stored.unverified.unwrap_or_default()),
         leaving_votes: stored.leaving_votes,
     };
     Ok(configuration.stored_in(revision))
@@ -301,10 +305,11 @@ mod tests {
                 to: fulcrum_types::Mode::Raft,
             }),
             left_async_in: Epoch(1),
+            unverified: Epoch(2),
             leaving_votes: false,
         };
         let bytes = encode_configuration("g1", &config).unwrap();
-        let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209,"mode_change":{"number":2,"to":"raft"},"left_async_in":1}"#;
+        let golden = r#"{"format":1,"epoch":3,"primary":2,"in_sync":[[2,5]],"replicas":[1,2],"version":206158430209,"mode_change":{"number":2,"to":"raft"},"left_async_in":1,"unverified":2}"#;
         assert_eq!(std::str::from_utf8(&bytes).unwrap(), golden);
         let read = decode_configuration("g1", &bytes, ConfigVersion(9)).unwrap();
         assert_eq!((read.version, read.store_version()), (config.version, ConfigVersion(9)));

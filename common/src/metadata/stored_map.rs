@@ -92,6 +92,8 @@ struct OptionsV1 {
     heartbeat_ms: u64,
     lease_ms: u64,
     grace_ms: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    wait_after_restart: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leaderless: Option<LeaderlessV1>,
 }
@@ -490,6 +492,7 @@ fn options_v1(options: &KeyspaceOptions) -> OptionsV1 {
         heartbeat_ms: millis(options.timing.heartbeat),
         lease_ms: millis(options.timing.lease),
         grace_ms: millis(options.timing.grace),
+        wait_after_restart: options.wait_after_restart,
         leaderless: (!options.mode.is_ordered()).then(|| LeaderlessV1 {
             conflicts: options.conflicts.to_string(),
             write_quorum: options.write_quorum,
@@ -519,6 +522,7 @@ fn options_from(key: &str, stored: OptionsV1) -> Result<KeyspaceOptions, StoreEr
         fsync: stored.fsync.parse().map_err(unknown)?,
         min_in_sync: stored.min_in_sync,
         delimiter: stored.delimiter,
+        wait_after_restart: stored.wait_after_restart,
         idempotency_retention: Duration::from_millis(stored.idempotency_retention_ms),
         tombstone_retention: Duration::from_millis(stored.tombstone_retention_ms),
         timing: Timing {

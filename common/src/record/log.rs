@@ -15,6 +15,7 @@ const COMMAND: u8 = 1;
 const HAS_PRIMARY: u8 = 1;
 const HAS_MODE_CHANGE: u8 = 2;
 const LEAVING_VOTES: u8 = 4;
+const HAS_UNVERIFIED: u8 = 8;
 
 /// Writes a position.
 pub fn put_position(buffer: &mut BytesMut, position: LogPosition) {
@@ -101,10 +102,15 @@ pub fn put_configuration(buffer: &mut BytesMut, configuration: &GroupConfigurati
     put_varint(buffer, configuration.epoch.0);
     let (primary, mode_change) = (configuration.primary, configuration.mode_change);
     let leaving_votes = if configuration.leaving_votes { LEAVING_VOTES } else { 0 };
-    buffer.put_u8(primary.map_or(0, |_| HAS_PRIMARY) | mode_change.map_or(0, |_| HAS_MODE_CHANGE) | leaving_votes);
+    let unverified = Some(configuration.unverified).filter(|epoch| *epoch > Epoch::ZERO);
+    let optional = mode_change.map_or(0, |_| HAS_MODE_CHANGE) | unverified.map_or(0, |_| HAS_UNVERIFIED);
+    buffer.put_u8(primary.map_or(0, |_| HAS_PRIMARY) | optional | leaving_votes);
     if let Some(change) = mode_change {
         put_mode_change(buffer, change);
         put_varint(buffer, configuration.left_async_in.0);
+    }
+    if let Some(epoch) = unverified {
+        put_varint(buffer, epoch.0);
     }
     if let Some(node) = primary {
         put_varint(buffer, node.0);
@@ -128,7 +134,7 @@ pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Ma
     let version = ConfigVersion(decoder.varint()?);
     let epoch = Epoch(decoder.varint()?);
     let flags = decoder.u8()?;
-    if flags > HAS_PRIMARY | HAS_MODE_CHANGE | LEAVING_VOTES {
+    if flags > HAS_PRIMARY | HAS_MODE_CHANGE | LEAVING_VOTES | HAS_UNVERIFIED {
         return Err(Malformed::Tag(flags));
     }
     let (mode_change, left_async_in) = match flags & HAS_MODE_CHANGE {
@@ -140,6 +146,10 @@ pub fn get_configuration(decoder: &mut Decoder) -> Result<GroupConfiguration, Ma
         epoch,
         mode_change,
         left_async_in,
+        unverified: match flags & HAS_UNVERIFIED {
+            0 => Epoch::ZERO,
+            _ => Epoch(decoder.varint()?),
+        },
         leaving_votes: flags & LEAVING_VOTES != 0,
         primary: match flags & HAS_PRIMARY {
             0 => None,

@@ -71,6 +71,9 @@ pub struct GroupConfiguration {
     /// The epoch in which the group last changed from `async` to another mode, or 0 if it never did. Writes
     /// acknowledged in earlier epochs may have been lost.
     pub left_async_in: Epoch,
+    /// The newest epoch whose primary may lack committed entries of earlier epochs, or 0. That epoch began by a forced
+    /// start, or with the help of a restarted replica that could not compare its log with enough other members.
+    pub unverified: Epoch,
     /// Whether the group is changing from `raft` or `paxos` to `sync`. Commits then need all voters, and a voter gives
     /// no vote until the metadata store shows that the change has failed.
     pub leaving_votes: bool,

@@ -15,6 +15,8 @@ fn new_replica(group: GroupId, node: NodeId) -> OrderedReplica {
         boot: BootId(node.0),
         data: DataId(node.0),
         reverted: false,
+        unchecked: false,
+        dropped_tail: 0,
         hard_state: None,
         compacted: LogPosition::default(),
         compacted_time: ReplicatedTime::default(),

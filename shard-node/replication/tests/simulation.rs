@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods, reason = "environment variables select the runs")]
 
 mod mode_changes;
+mod undetected_faults;
 mod voting_faults;
 mod world;
 
@@ -495,6 +496,9 @@ impl Simulation {
             return Err("the replicas lack entries that no failover may lose".into());
         }
         lost.retain(|at| !self.was_async() || !on_record.contains(at));
+        if w.checks.undetected.is_some() && w.checks.forced {
+            lost.retain(|at| !on_record.contains(at) && !w.checks.noops.contains(at));
+        }
         if lost.is_empty() {
             Ok(())
         } else {

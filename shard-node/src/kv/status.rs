@@ -68,6 +68,11 @@ impl KeyValueService {
                 "{id}: no remaining replica has the group's data; an operator must run `fulcrum failover force`"
             ));
         }
+        if let Some(member) = status.waits_for.first() {
+            return Err(format!(
+                "{id}: the restarted replica waits for {member}, which may hold writes that it lacks"
+            ));
+        }
         if status.role == Role::Primary {
             return match status.ready {
                 true => Ok(()),
@@ -96,12 +101,16 @@ impl KeyValueService {
     /// Applies changed options of the keyspace.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.log.set_fsync(keyspace.options.fsync);
-        let of_core = |keyspace: &Keyspace| (keyspace.options.min_in_sync as usize, keyspace.alteration.mode_change);
-        let (min_in_sync, mode_change) = of_core(&keyspace);
-        if (min_in_sync, mode_change) != of_core(&self.keyspace) {
+        let of_core = |keyspace: &Keyspace| {
+            let (options, mode_change) = (&keyspace.options, keyspace.alteration.mode_change);
+            (options.min_in_sync as usize, mode_change, options.wait_after_restart)
+        };
+        let (min_in_sync, mode_change, wait_after_restart) = of_core(&keyspace);
+        if of_core(&keyspace) != of_core(&self.keyspace) {
             self.log.input(fulcrum_replication::Input::Alter {
                 min_in_sync,
                 mode_change,
+                wait_after_restart,
             });
         }
         if !Arc::ptr_eq(&self.keyspace, &keyspace) {

@@ -58,6 +58,7 @@ impl LeaderlessService {
             staleness: status.staleness,
             needs_forced_start: false,
             peers: status.peers.iter().map(peer).collect(),
+            waits_for: Vec::new(),
             probed: Vec::new(),
         }
     }

@@ -81,6 +81,10 @@ pub(crate) struct LogStart {
     pub(crate) data: DataId,
     /// The disk is an older copy of this node's disk.
     pub(crate) reverted: bool,
+    /// The node could not compare its disk version with the metadata store yet.
+    pub(crate) unchecked: bool,
+    /// See [`Restored::dropped_tail`].
+    pub(crate) dropped_tail: u64,
     /// Index of the last entry that was applied to the stored state.
     pub(crate) applied: Index,
     pub(crate) fsync: Fsync,
@@ -136,6 +140,8 @@ impl ReplicatedLog {
             boot: start.boot,
             data: start.data,
             reverted: start.reverted,
+            unchecked: start.unchecked,
+            dropped_tail: start.dropped_tail,
             hard_state,
             compacted: base.position,
             compacted_time: base.time,

@@ -23,6 +23,7 @@ pub(crate) struct CoreStatus {
     /// In `raft` and `paxos`: the unresponsive voters, if this replica cannot reach a majority. Otherwise empty.
     pub(crate) missing_voters: Vec<NodeId>,
     in_sync: Vec<NodeId>,
+    waits_after_restart: bool,
     /// The core has changed its hard state since this status was read.
     pub(super) is_outdated: bool,
 }
@@ -39,6 +40,7 @@ impl CoreStatus {
             ready: status.ready,
             needs_forced_start: status.needs_forced_start,
             missing_voters: Vec::new(),
+            waits_after_restart: !status.waits_for.is_empty(),
             in_sync: status.configuration.in_sync.iter().map(|m| m.node).collect(),
             is_outdated: false,
         }
@@ -123,6 +125,12 @@ impl ReplicatedLog {
                 was: old.role,
                 role: new.role,
                 epoch: new.epoch,
+            });
+        }
+        if new.waits_after_restart && !old.waits_after_restart {
+            io.observe(Observation::WaitsAfterRestart {
+                group: self.id,
+                members: status.waits_for,
             });
         }
         if old.missing_voters.is_empty() != new.missing_voters.is_empty() {

@@ -442,6 +442,7 @@ impl NodeMetrics {
             Observation::SnapshotEnded { .. }
             | Observation::NewData { .. }
             | Observation::MajorityChanged { .. }
+            | Observation::WaitsAfterRestart { .. }
             | Observation::ReplicaAdded { .. }
             | Observation::ReplicaRemoved { .. } => {}
         }
@@ -525,6 +526,7 @@ mod tests {
             staleness: None,
             needs_forced_start: false,
             peers: Vec::new(),
+            waits_for: Vec::new(),
             probed: Vec::new(),
         };
         GroupStatus {

@@ -5,18 +5,19 @@
 //! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
 //! ids before the increment, so a crash cannot keep the increment and lose the ids.
 //!
-//! The version cannot detect a disk copy made after the last increment. Peers detect such a copy if at least one of
-//! them is reachable (`shard-node/replication/src/ordered/reverted.rs`).
+//! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
+//! what it has lost (`shard-node/replication/src/ordered/restart.rs`).
 
 use super::{Node, NodeContext};
 use crate::event::Output;
 use crate::storage::{BatchId, Durability, StorageError, disk_version, put_disk_version};
-use fulcrum_types::Mono;
+use fulcrum_replication::Input;
+use fulcrum_types::{Mono, Now};
 use std::time::Duration;
 
 /// Minimum time between two increments of the disk version. The disk version detects every disk copy that is older than
 /// this interval, unless nothing was written since the copy was made.
-const EVERY: Duration = Duration::from_secs(5);
+const EVERY: Duration = Duration::from_millis(500);
 
 /// The disk version of a running node.
 #[derive(Debug, Default)]
@@ -24,6 +25,8 @@ pub(super) struct DiskVersion {
     current: u64,
     /// The disk is an older copy of this node's disk.
     pub(super) reverted: bool,
+    /// The node opens replicas before it has received the recorded disk version.
+    pub(super) unchecked: bool,
     /// When the next increment is due. `None` until the node has received the recorded disk version from the metadata
     /// store.
     next: Option<Mono>,
@@ -67,16 +70,22 @@ impl DiskVersion {
 impl Node {
     /// Compares the version on disk with the one that the metadata store had when the node started. Calls after the
     /// first have no effect.
-    pub(super) fn compare_disk_version(&mut self, now: Mono, recorded: u64) {
+    pub(super) fn compare_disk_version(&mut self, now: Now, recorded: u64) {
         let version = &mut self.disk_version;
         if version.next.is_none() {
             version.reverted = version.current < recorded;
             version.current = version.current.max(recorded);
-            version.next = Some(now);
+            version.next = Some(now.mono);
+        }
+        if std::mem::take(&mut version.unchecked) {
+            let reverted = version.reverted;
+            for group in self.replicas.keys().copied().collect::<Vec<_>>() {
+                self.control(now, group, Input::DiskChecked { reverted });
+            }
         }
     }
 
-    /// Increments the disk version once after startup, then at most every 5 s and only after a write. Does nothing
+    /// Increments the disk version once after startup, then at most every 500 ms and only after a write. Does nothing
     /// until the node has received its first cluster map.
     pub(super) fn tend_disk_version(&mut self, now: Mono) {
         if self.context.map.is_some() {

@@ -79,6 +79,7 @@ impl Node {
             entropy: &mut *self.entropy,
             clean: self.clean,
             reverted: self.disk_version.reverted,
+            unchecked: self.disk_version.unchecked,
         };
         let opened = opener.open(&mut self.context, now, id, keyspace.clone());
         self.context.observe(Observation::ReplicaAdded { group: id });
@@ -95,6 +96,7 @@ impl Node {
             entropy: &mut *self.entropy,
             clean: self.clean,
             reverted: self.disk_version.reverted,
+            unchecked: self.disk_version.unchecked,
         };
         let opened = opener.rebuild(&mut self.context, now, id, keyspace, reason);
         let started = self.start(now, opened);

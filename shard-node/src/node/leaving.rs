@@ -16,6 +16,8 @@
 //! - In `raft` and `paxos`, a voter stays until it learns that the group has removed it. These groups change their
 //!   voters themselves, and the metadata store is updated afterwards. The store can lag, especially after a restore
 //!   from a backup. If nodes deleted data based on the store alone, a group could lose the majority of its voters.
+//! - In every mode with a log, a member stays until it has the configuration without it. If that configuration names an
+//!   unverified epoch after the end of its log, it stays until it has recorded the writes that the group lost.
 //! - In `leaderless`, a removed replica can have the only copy of a write. It stays until the remaining replicas have
 //!   all its writes (`leaderless/membership.rs`).
 //!
@@ -72,15 +74,8 @@ impl Node {
         // just before the replica failed as primary.
         let missed_change = configuration.mode_change != keyspace.alteration.mode_change;
         let must_report = (missed_change || configuration.may_have_lost(known.led, initial)) && known.led > Epoch::ZERO;
-        // This replica may not know yet that its group has changed to `raft` or `paxos`.
-        let modes = [
-            configuration.mode(initial),
-            keyspace.options.mode,
-            keyspace.target().mode,
-        ];
-        let is_voting = modes.iter().any(|mode| mode.is_voting());
-        let is_voter = is_voting && configuration.has_member(Member::new(me, known.data));
-        match must_report || is_voter {
+        let is_member = configuration.has_member(Member::new(me, known.data));
+        match must_report || is_member || known.predates_unverified_epoch() {
             true => Belonging::Retained,
             false => Belonging::Elsewhere,
         }

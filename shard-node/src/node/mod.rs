@@ -167,7 +167,8 @@ impl Node {
                 }
             }
             Event::BatchDone(done) => self.batch_done(now, done),
-            Event::DiskVersion { recorded } => self.compare_disk_version(now.mono, recorded),
+            Event::DiskVersion { recorded } => self.compare_disk_version(now, recorded),
+            Event::DiskVersionUnknown => self.disk_version.unchecked = true,
             Event::Map(map) => self.adopt_map(now, map),
             Event::Configuration { group, configuration } => {
                 self.control(now, group, Input::Configuration { configuration });

@@ -16,7 +16,7 @@ use crate::event::Observation;
 use crate::kv::{KeyValueService, open_machine};
 use crate::leaderless::LeaderlessService;
 use crate::log::{LogStart, ReplicaFault, ReplicatedLog};
-use crate::storage::{GroupStore, OpenedGroup};
+use crate::storage::{GroupStore, OpenedGroup, dropped_tail};
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::leaderless::Start;
 use fulcrum_types::{DataId, Fsync, GroupId, Now};
@@ -29,6 +29,8 @@ pub(super) struct Opener<'a> {
     pub(super) clean: bool,
     /// The disk is an older copy of this node's disk.
     pub(super) reverted: bool,
+    /// The node could not compare its disk version with the metadata store yet.
+    pub(super) unchecked: bool,
 }
 
 impl Opener<'_> {
@@ -114,6 +116,8 @@ impl Opener<'_> {
             boot: node.boot,
             data,
             reverted: self.reverted,
+            unchecked: self.unchecked,
+            dropped_tail: dropped_tail(&node.io.store)?,
             applied: machine.applied().position.index,
             fsync: keyspace.options.fsync,
             initial_mode: keyspace.initial_mode(),

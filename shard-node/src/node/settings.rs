@@ -91,6 +91,7 @@ impl NodeSettings {
         let timing = choices.timing;
         Options {
             min_in_sync: choices.min_in_sync as usize,
+            wait_after_restart: choices.wait_after_restart,
             heartbeat: timing.heartbeat,
             lease: timing.lease,
             grace: timing.grace,

@@ -31,9 +31,15 @@ pub(super) fn may_force(
         }
     };
     let in_sync = &replica.configuration.in_sync;
+    // A restarted member that waits for a dead one never takes part in an election.
+    let is_one_dead = in_sync.iter().any(|member| dead.contains(&member.node));
+    let waits = |member: &Member| match member.node == node {
+        true => !replica.waits_for.is_empty(),
+        false => replica.probed.iter().any(|p| p.member == *member && p.waits),
+    };
     let alive: Vec<String> = in_sync
         .iter()
-        .filter(|m| !lost(m))
+        .filter(|m| !(lost(m) || is_one_dead && waits(m)))
         .map(|m| m.node.to_string())
         .collect();
     let can_elect = match mode.is_voting() {
@@ -103,6 +109,8 @@ mod tests {
             boot: BootId(1),
             data: DataId(3),
             reverted: false,
+            unchecked: false,
+            dropped_tail: 0,
             hard_state: None,
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
@@ -117,6 +125,7 @@ mod tests {
         status.probed = vec![ProbedReplica {
             member: member(2, 2),
             last: at(n2_ends_at),
+            waits: false,
         }];
         status
     }
@@ -153,6 +162,18 @@ mod tests {
         voter.probed[0].member = member(2, 9);
         let longer = error_in(Mode::Raft, &voter, &[1]).unwrap();
         assert!(longer.contains("n2 has a longer log"), "{longer}");
+    }
+
+    #[test]
+    fn a_group_starts_by_force_if_a_restarted_voter_waits_for_a_dead_one() {
+        let mut voter = learner(vec![member(1, 1), member(2, 2), member(3, 3)], 10);
+        voter.role = Role::Backup;
+        voter.probed[0].waits = true;
+        assert_eq!(error_in(Mode::Raft, &voter, &[1]), None);
+        voter.probed[0].waits = false;
+        voter.waits_for = vec![NodeId(1)];
+        assert_eq!(error_in(Mode::Raft, &voter, &[1]), None);
+        assert!(error_in(Mode::Raft, &voter, &[]).unwrap().contains("can elect"));
     }
 
     #[test]

@@ -64,11 +64,14 @@ pub(super) fn encode_hard_state(state: &HardState) -> Bytes {
         put_configuration(buffer, &state.configuration);
         put_epoch_starts(buffer, &state.epoch_starts);
         put_varint(buffer, state.reverted_from.0);
-        // The hard state of `sync` and `async` groups omits the vote, so that earlier releases can still read it.
-        if let Some((epoch, candidate)) = state.voted {
+        put_varint(buffer, state.checked_tail);
+        put_option(buffer, state.acknowledged, |buffer, (epoch, index)| {
+            put_position(buffer, LogPosition { epoch, index });
+        });
+        put_option(buffer, state.voted, |buffer, (epoch, candidate)| {
             put_varint(buffer, epoch.0);
             put_varint(buffer, candidate.0);
-        }
+        });
     })
 }
 
@@ -82,15 +85,10 @@ pub(super) fn decode_hard_state(record: &Bytes) -> Result<HardState, Malformed> 
         forced: Epoch(decoder.varint()?),
         configuration: get_configuration(&mut decoder)?,
         epoch_starts: get_epoch_starts(&mut decoder)?,
-        // The remaining fields are optional, because records written by earlier releases end here.
-        reverted_from: match decoder.is_empty() {
-            true => DataId::ZERO,
-            false => DataId(decoder.varint()?),
-        },
-        voted: match decoder.is_empty() {
-            true => None,
-            false => Some((Epoch(decoder.varint()?), NodeId(decoder.varint()?))),
-        },
+        reverted_from: DataId(decoder.varint()?),
+        checked_tail: decoder.varint()?,
+        acknowledged: get_option(&mut decoder, get_position)?.map(|at| (at.epoch, at.index)),
+        voted: get_option(&mut decoder, |from| Ok((Epoch(from.varint()?), NodeId(from.varint()?))))?,
     };
     decoder.finish()?;
     Ok(state)
@@ -212,6 +210,8 @@ mod tests {
             led: Epoch(4),
             forced: Epoch(2),
             reverted_from: DataId(77),
+            checked_tail: u64::MAX,
+            acknowledged: Some((Epoch(4), Index(71))),
         }
     }
 
@@ -225,6 +225,7 @@ mod tests {
                 to: fulcrum_types::Mode::Paxos,
             }),
             left_async_in: Epoch(3),
+            unverified: Epoch(2),
             leaving_votes: true,
             ..state.configuration
         };

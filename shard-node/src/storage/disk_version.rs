@@ -3,8 +3,11 @@
 //!
 //! The node increments the version on disk first, then in the metadata store. A disk with a lower version than the
 //! metadata store is therefore an older copy.
+//!
+//! A second record tells the replicas that a recovery has dropped an unreadable tail of the [journal](super::journal).
 
 use super::backend::{Reader, Space};
+use super::batch::Batch;
 use super::error::StorageError;
 use super::record::{seal, unseal};
 use super::store::Store;
@@ -15,19 +18,39 @@ use fulcrum_common::record::{Decoder, put_varint};
 /// never deletes it as a leftover of a removed group. It sorts after all group records, because group ids begin with
 /// zero bytes.
 const KEY: &[u8] = b"disk";
+/// Key of the record about the last dropped tail. It is chosen like [`KEY`].
+const TAIL_KEY: &[u8] = b"tail";
 
 /// Returns the version of this disk, or 0 before the first increment.
 ///
 /// # Errors
 /// The disk cannot be read, or the record is damaged.
 pub fn disk_version(store: &Store) -> Result<u64, StorageError> {
-    let Some(record) = store.get(Space::Meta, KEY)? else {
+    read_number(store, KEY, "the disk version record")
+}
+
+/// Returns the id of the last recovery that dropped a tail of the journal, or 0 if none did.
+///
+/// # Errors
+/// The disk cannot be read, or the record is damaged.
+pub fn dropped_tail(store: &Store) -> Result<u64, StorageError> {
+    read_number(store, TAIL_KEY, "the record of dropped journal tails")
+}
+
+/// Adds the record of a dropped tail to `changes`. `id` must differ from the ids of earlier recoveries.
+pub(super) fn note_dropped_tail(changes: &mut Batch, id: u64) {
+    let record = seal(10, |buffer| put_varint(buffer, id.max(1)));
+    changes.set(Space::Meta, Bytes::from_static(TAIL_KEY), Some(record));
+}
+
+fn read_number(store: &Store, key: &[u8], name: &str) -> Result<u64, StorageError> {
+    let Some(record) = store.get(Space::Meta, key)? else {
         return Ok(0);
     };
     let decoded = unseal(&record).and_then(|content| Decoder::new(content).varint());
     decoded.map_err(|malformed| StorageError::Io {
-        path: "the disk version record".to_owned(),
-        reason: format!("the disk version record is damaged: {malformed}"),
+        path: name.to_owned(),
+        reason: format!("{name} is damaged: {malformed}"),
     })
 }
 

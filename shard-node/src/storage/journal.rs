@@ -7,17 +7,21 @@
 //!
 //! **Frames.** Each batch is stored as a frame: a header followed by the batch's changes. The header has the batch's
 //! number, the number of the last synced batch, and checksums. Frames left over from an earlier use of the file have
-//! lower numbers and are ignored.
+//! lower numbers and are ignored. An end marker follows the last frame of a file: a header with the number 0, which the
+//! next frame overwrites.
 //!
 //! **Recovery.** Recovery starts at the first batch after the checkpoint, and reads as long as the frames are intact
 //! and their numbers have no gap. L is the number of the last batch read. S is the highest synced batch number in the
 //! [`Watermark`] file or in any header in the unread parts of the journal files.
 //!
-//! - If `L >= S`, the data after batch L was never synced. It is a torn tail and is dropped.
+//! - If `L >= S`, the data after batch L is not known to be synced. It is dropped.
 //! - If `L < S`, acknowledged data is missing. Opening the store fails, and the journal is left unchanged.
 //!
-//! **Limits.** After a power loss, the watermark can be outdated. Damage to the last synced batches then looks like a
-//! torn tail. Checksums include a random tag of the store, so a stored value cannot imitate a frame.
+//! **Dropped tails.** After a power loss, the watermark can be outdated. Damage to the last synced batch then looks
+//! like a torn write. Recovery therefore reports every tail that it drops, and the replicas compare their logs with
+//! those of their peers before they vote. The end marker tells an unreadable header from the end of the journal.
+//!
+//! Checksums include a random tag of the store, so a stored value cannot imitate a frame.
 
 use super::backend::Space;
 use super::batch::Batch;
@@ -63,6 +67,8 @@ struct JournalFile {
 pub(super) struct Recovered {
     /// The changes of all batches after the checkpoint.
     pub(super) changes: Batch,
+    /// Whether unreadable data follows the last batch. It can be a torn write, or an acknowledged batch with damage.
+    pub(super) has_dropped_tail: bool,
     /// The reopened journal. Call [`Journal::clear`] before the first append.
     pub(super) journal: Journal,
 }
@@ -93,6 +99,8 @@ impl Journal {
             );
             return Err(directory.corrupt(&directory.file(FILES[newest]), reason));
         }
+        let is_whole = |file: &JournalFile, rest: &Bytes| file.length == 0 || ends_after(rest, last, tag);
+        let has_dropped_tail = !is_whole(&first, &unread[0]) || !is_whole(&second, &unread[1]);
         directory.sync().map_err(|error| directory.io_error(error))?;
         let journal = Journal {
             files: [first, second],
@@ -103,7 +111,11 @@ impl Journal {
             tag,
             frame: Vec::new(),
         };
-        Ok(Recovered { changes, journal })
+        Ok(Recovered {
+            changes,
+            has_dropped_tail,
+            journal,
+        })
     }
 
     /// Number of the last batch.
@@ -144,9 +156,13 @@ impl Journal {
         header.write(head, self.tag);
         let JournalFile { file, length } = &mut self.files[self.active];
         let end = self.end + self.frame.len() as u64;
-        if end > *length {
-            *length = end.next_multiple_of(GROWTH_BYTES);
-            self.frame.put_bytes(0, (*length - end) as usize);
+        let mut marker = [0; HEADER_BYTES];
+        Header::default().write(&mut marker, self.tag);
+        self.frame.extend_from_slice(&marker);
+        let written = end + HEADER_BYTES as u64;
+        if written > *length {
+            *length = written.next_multiple_of(GROWTH_BYTES);
+            self.frame.put_bytes(0, (*length - written) as usize);
         }
         file.write_all_at(&self.frame, self.end)?;
         (self.end, self.last) = (end, header.number);
@@ -187,6 +203,8 @@ impl JournalFile {
     }
 }
 
+/// The header of a frame. The default value is the end marker.
+#[derive(Default)]
 struct Header {
     number: u64,
     /// Number of the last batch known to be synced when this one was written.
@@ -228,6 +246,12 @@ fn take_frame(bytes: &mut Bytes, number: u64, tag: u64) -> Option<Bytes> {
     let end = HEADER_BYTES.checked_add(usize::try_from(header.length).ok()?)?;
     let is_whole = checksum(tag, bytes.get(HEADER_BYTES..end)?) == header.payload_checksum;
     is_whole.then(|| bytes.split_to(end).slice(HEADER_BYTES..))
+}
+
+/// Whether the unread `rest` of a file holds no trace of a batch after batch `last`. It then begins with an end marker
+/// or an older frame.
+fn ends_after(rest: &[u8], last: u64, tag: u64) -> bool {
+    Header::read(rest, tag).is_some() && headers_in(rest, tag).all(|header| header.number <= last)
 }
 
 /// Returns all valid frame headers in `bytes`, at any offset.

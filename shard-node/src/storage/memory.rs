@@ -136,6 +136,16 @@ impl MemoryDisk {
         }
     }
 
+    /// Records a dropped tail, as the recovery of a real disk does after a torn or damaged last write. `id` must differ
+    /// from the ids of earlier calls.
+    pub fn note_dropped_tail(&self, id: u64) {
+        let mut record = Batch::default();
+        super::disk_version::note_dropped_tail(&mut record, id);
+        let mut disk = self.lock();
+        disk.write(&record);
+        disk.undo.clear();
+    }
+
     /// Makes every later batch fail with this error.
     pub fn fail_writes(&self, error: StorageError) {
         self.lock().failure = Some(error);

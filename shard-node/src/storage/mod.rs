@@ -78,7 +78,7 @@ pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
 pub use disk::{DiskBackend, DiskOptions};
-pub use disk_version::{disk_version, put_disk_version};
+pub use disk_version::{disk_version, dropped_tail, put_disk_version};
 pub use error::StorageError;
 pub use group::{GroupStore, Kept, LogBase, OpenedGroup, RemovalCursor};
 pub use history::Noted;

@@ -7,11 +7,13 @@ use super::batch::Batch;
 use super::checkpoint::Checkpoint;
 use super::directory::Directory;
 use super::disk::DiskOptions;
+use super::disk_version::note_dropped_tail;
 use super::engine::Engine;
 use super::error::StorageError;
 use super::journal::{Journal, Recovered};
 use super::reclaim::{Reclaimer, ReclaimerHandle};
 use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_common::entropy;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -153,7 +155,19 @@ impl Drop for Writer {
 /// harmless, because the next start writes the same batches again.
 fn recover(directory: Directory, options: DiskOptions) -> Result<(Arc<Engine>, Journal), StorageError> {
     let checkpoint = Checkpoint::open(&directory)?;
-    let Recovered { changes, mut journal } = Journal::recover(&directory, checkpoint.through)?;
+    let Recovered {
+        mut changes,
+        has_dropped_tail,
+        mut journal,
+    } = Journal::recover(&directory, checkpoint.through)?;
+    if has_dropped_tail {
+        tracing::warn!(
+            "dropped an unreadable write at the end of the journal, which is normal after a power loss; \
+             the replicas compare their logs with those of their peers before they take part in an election"
+        );
+        // The checkpoint stores this record before the journal is emptied, so no later crash can hide the loss.
+        note_dropped_tail(&mut changes, entropy::random_u64());
+    }
     checkpoint.check_trees(&directory)?;
     let engine = Arc::new(Engine::open(directory, options)?);
     let failed = |error| engine.directory.io_error(error);

@@ -19,7 +19,7 @@ use fulcrum_replication::ordered::{Body, HeartbeatClocks, LogExtent};
 use fulcrum_replication::{Header, IdleState, Message, NodeHeartbeat, SnapshotChunk, SnapshotMeta, TransferId};
 use fulcrum_types::{BootId, ConfigVersion, DataId, Entry, Epoch, GroupId, Index, LogPosition, Mono, ReplicatedTime};
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 
 const APPEND: u8 = 1;
 const ACKNOWLEDGE: u8 = 2;
@@ -294,6 +294,7 @@ fn put_heartbeat(to: &mut BytesMut, heartbeat: &HeartbeatClocks) {
     put_varint(to, heartbeat.acknowledged.0);
     put_varint(to, heartbeat.acknowledged_data.0);
     put_varint(to, heartbeat.forced.0);
+    put_varint(to, heartbeat.unverified.0);
 }
 
 fn put_node_heartbeat(to: &mut BytesMut, heartbeat: &NodeHeartbeat) {
@@ -333,6 +334,9 @@ fn put_extent(to: &mut BytesMut, extent: &LogExtent) {
     put_position(to, extent.committed);
     put_varint(to, extent.leader_commit.0);
     put_varint(to, extent.reverted_from.0);
+    to.put_u8(u8::from(extent.has_dropped_tail));
+    to.put_u8(u8::from(extent.waits));
+    put_varint(to, extent.asked_by.0);
 }
 
 fn put_chunk(to: &mut BytesMut, chunk: &SnapshotChunk) {
@@ -384,6 +388,7 @@ impl Fields {
             acknowledged: Index(self.varint("heartbeat.acknowledged")?),
             acknowledged_data: DataId(self.varint("heartbeat.acknowledged_data")?),
             forced: Epoch(self.varint("heartbeat.forced")?),
+            unverified: Epoch(self.varint("heartbeat.unverified")?),
         })
     }
 
@@ -393,6 +398,9 @@ impl Fields {
             committed: self.position("extent.committed")?,
             leader_commit: Index(self.varint("extent.leader_commit")?),
             reverted_from: DataId(self.varint("extent.reverted_from")?),
+            has_dropped_tail: self.flag("extent.has_dropped_tail")?,
+            waits: self.flag("extent.waits")?,
+            asked_by: BootId(self.varint("extent.asked_by")?),
         })
     }
 

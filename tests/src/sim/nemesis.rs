@@ -139,6 +139,10 @@ impl World {
         let unsynced = host.disk.unsynced();
         let survivors = self.nemesis.below(unsynced as u64 + 1) as usize;
         host.lose_power(survivors);
+        if self.hostile && survivors < unsynced {
+            // The first lost batch is a torn write, which the node cannot tell from damage to an acknowledged batch.
+            host.disk.note_dropped_tail(self.now);
+        }
         if host.copy.is_none() {
             host.copy = Some((host.disk.survivor(), host.disk_version));
         }

@@ -67,6 +67,12 @@ pub struct Restored {
     pub data: DataId,
     /// Whether the disk has reverted to an older copy. `data` is then a new id.
     pub reverted: bool,
+    /// Whether the runner could not check yet if the disk is an older copy. Until [`Input::DiskChecked`], the replica
+    /// behaves as with [`super::Options::wait_after_restart`].
+    pub unchecked: bool,
+    /// Identifies the last recovery that dropped an unreadable tail from the disk, or 0 if none did. The tail may have
+    /// held acknowledged entries. See [`HardState::checked_tail`].
+    pub dropped_tail: u64,
     /// The last durable hard state. None on an empty disk.
     pub hard_state: Option<HardState>,
     /// Position of the last entry that compaction or a snapshot removed from the log. The retained log starts after it.
@@ -200,6 +206,13 @@ pub enum Input {
         min_in_sync: usize,
         /// The new value of [`super::Options::mode_change`].
         mode_change: Option<ModeChange>,
+        /// The new value of [`super::Options::wait_after_restart`].
+        wait_after_restart: bool,
+    },
+    /// The runner has made the check that [`Restored::unchecked`] postponed.
+    DiskChecked {
+        /// Whether the disk has reverted to an older copy.
+        reverted: bool,
     },
     /// An operator asks this primary to hand over to another replica. No acknowledged write is lost (rule 7).
     HandOver {

@@ -43,6 +43,9 @@ pub struct Options {
     pub mode_change: Option<ModeChange>,
     /// Minimum size of the in-sync set for accepting and acknowledging writes (rule 6). Usually 1 in `async`.
     pub min_in_sync: usize,
+    /// Whether a restarted replica waits without a time limit until enough other members have reported their logs,
+    /// before it takes part in an election. Has no effect in `async`.
+    pub wait_after_restart: bool,
     /// Interval between two heartbeats of the primary.
     pub heartbeat: Duration,
     /// How long a heartbeat acknowledgement lets the primary serve linearizable reads. Counted from the moment when the
@@ -107,6 +110,7 @@ impl Options {
                 Mode::Sync | Mode::Raft | Mode::Paxos => 2,
                 Mode::Async | Mode::Leaderless => 1,
             },
+            wait_after_restart: false,
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(1000),
             grace: Duration::from_millis(1300),

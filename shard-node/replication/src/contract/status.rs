@@ -30,6 +30,22 @@ pub struct HardState {
     /// The data id that this replica gave up because its disk had reverted to an older copy, or 0. If all members of
     /// the in-sync set gave up their ids, the replica with the most advanced log becomes primary.
     pub reverted_from: DataId,
+    /// The [`super::Restored::dropped_tail`] after which the log was last known to be complete. While the two differ,
+    /// the replica may lack entries that it has acknowledged.
+    pub checked_tail: u64,
+    /// The last epoch in which this replica stepped down as primary, and the highest index that it may have
+    /// acknowledged there. Loss certificates do not count later entries of that epoch as acknowledged.
+    pub acknowledged: Option<(Epoch, Index)>,
+}
+
+impl HardState {
+    /// Whether the log ends before the configuration's unverified epoch. It can then hold acknowledged entries that the
+    /// group has lost.
+    #[must_use]
+    pub fn predates_unverified_epoch(&self) -> bool {
+        let last = self.epoch_starts.last();
+        last.is_some_and(|(epoch, _)| *epoch < self.configuration.unverified)
+    }
 }
 
 /// What a primary knows about a peer.
@@ -82,6 +98,8 @@ pub struct Status {
     pub staleness: Option<Duration>,
     /// Whether all members of the in-sync set have lost their data. The group then needs a forced start by an operator.
     pub needs_forced_start: bool,
+    /// The members for which this restarted replica waits before it takes part in an election.
+    pub waits_for: Vec<NodeId>,
     /// The primary's view of its peers. Empty at other replicas.
     pub peers: Vec<PeerStatus>,
     /// Log positions that other replicas have reported within the last two `grace` periods. Replicas report them only
@@ -96,4 +114,6 @@ pub struct ProbedReplica {
     pub member: Member,
     /// Position of its last log entry.
     pub last: LogPosition,
+    /// Whether it takes no part in elections, because it waits for other members after a restart.
+    pub waits: bool,
 }

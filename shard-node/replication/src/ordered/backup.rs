@@ -22,6 +22,8 @@ pub(super) struct Backup {
     pub(super) held: Index,
     /// The primary's commit index, as last reported in this epoch.
     pub(super) leader_commit: Index,
+    /// The newest unverified epoch that a heartbeat has named.
+    pub(super) unverified: Epoch,
     /// `heartbeat_ack` is the newest reading of the primary's clock that this replica has received in this epoch.
     /// `round` is the number of the newest confirming round that it has received.
     pub(super) heartbeat_ack: Option<Mono>,
@@ -61,6 +63,7 @@ impl Backup {
             matched: Index::ZERO,
             held: Index::ZERO,
             leader_commit: Index::ZERO,
+            unverified: Epoch::ZERO,
             heartbeat_ack: None,
             round: 0,
             promise_until: now,
@@ -171,6 +174,7 @@ impl OrderedReplica {
         }
         self.note_time(now.mono, heartbeat);
         self.backup.take_heartbeat(now.mono, &self.options, heartbeat);
+        self.backup.unverified = self.backup.unverified.max(heartbeat.unverified);
         if heartbeat.forced > self.hard.forced {
             self.hard.forced = heartbeat.forced;
             self.persist_hard_state(effects);
@@ -209,7 +213,9 @@ impl OrderedReplica {
         // incarnation, because an earlier incarnation may have acknowledged more entries after the message was sent.
         let of_this_epoch = self.log.epoch_at(through) == Some(self.hard.epoch);
         let is_current = heartbeat.returned_boot == self.boot && through >= heartbeat.acknowledged;
-        self.confirmed |= of_this_epoch && is_current && through >= commit;
+        if of_this_epoch && is_current && through >= commit {
+            self.confirm_log(effects);
+        }
         self.close_certificate(effects);
         self.advance_as_backup(now, effects);
         self.note_proof(now.mono, commit, heartbeat);

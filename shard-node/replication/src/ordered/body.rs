@@ -31,6 +31,9 @@ pub struct HeartbeatClocks {
     pub acknowledged_data: DataId,
     /// The newest epoch that began by a forced start. 0: none.
     pub forced: Epoch,
+    /// [`GroupConfiguration::unverified`] at the primary. The recipient needs it before it truncates its log, and may
+    /// not have the primary's configuration yet.
+    pub unverified: Epoch,
 }
 
 /// Extent of a replica's log. Replicas compare their extents before one of them campaigns.
@@ -45,6 +48,13 @@ pub struct LogExtent {
     pub leader_commit: Index,
     /// The data id that this replica gave up because its disk had reverted to an older copy. 0: none.
     pub reverted_from: DataId,
+    /// Whether the replica has dropped an unreadable tail, so that it may lack entries that it has acknowledged.
+    pub has_dropped_tail: bool,
+    /// Whether the replica takes no part in elections, because it waits for other members after a restart.
+    pub waits: bool,
+    /// In a [`Body::ProbeReply`]: the incarnation that sent the probe. An answer to an earlier incarnation can be older
+    /// than entries which that incarnation acknowledged.
+    pub asked_by: BootId,
 }
 
 /// Contents of the messages between replicas.

@@ -187,7 +187,7 @@ impl OrderedReplica {
             self.send_configuration(now, from, effects);
             self.send_heartbeat_to(now, from, effects);
             self.send_history(now, from, effects);
-            return self.reply_to_probe(now, from, (false, healthy), effects);
+            return self.reply_to_probe(now, from, header, (false, healthy), effects);
         }
         if self.is_voting() {
             return self.answer_candidate(now, from, header, theirs, effects);
@@ -195,7 +195,7 @@ impl OrderedReplica {
         self.compare_extent(from, header, theirs, effects);
         let able = healthy && !self.wall_is_suspect(now);
         let eligible = self.is_member() && self.hard.epoch == self.hard.configuration.epoch && able;
-        self.reply_to_probe(now, from, (eligible, healthy), effects);
+        self.reply_to_probe(now, from, header, (eligible, healthy), effects);
         if eligible && advanced(self.log.last()) > advanced(theirs.last) {
             self.backup.campaign.triggered_by_peer = true;
             self.note_deposed(from, header);
@@ -206,11 +206,15 @@ impl OrderedReplica {
         &self,
         now: Now,
         to: NodeId,
+        probe: Header,
         (eligible, healthy): (bool, bool),
         effects: &mut Vec<Effect>,
     ) {
         let body = Body::ProbeReply {
-            extent: self.extent(),
+            extent: LogExtent {
+                asked_by: probe.boot,
+                ..self.extent()
+            },
             eligible,
             healthy,
         };
@@ -226,6 +230,7 @@ impl OrderedReplica {
         effects: &mut Vec<Effect>,
     ) {
         self.backup.campaign.note_report(now.mono, from, header, reply.extent);
+        self.note_answer(from, header, reply.extent);
         if self.is_voting() && header.version < self.hard.configuration.version {
             // The peer may be a new voter that does not have the newest configuration yet.
             self.send_configuration(now, from, effects);
@@ -256,6 +261,7 @@ impl OrderedReplica {
                 data: report.data,
             },
             last: report.extent.last,
+            waits: report.extent.waits,
         });
         probed.collect()
     }
@@ -290,11 +296,14 @@ impl OrderedReplica {
     /// Prepares a forced start by persisting its epoch. The replica campaigns once that write is durable.
     pub(super) fn on_force(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let c = &self.hard.configuration;
-        // In `sync` and `async`, a member of the in-sync set needs no forced start, because it can campaign normally.
-        // In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
+        // In `sync` and `async`, a member of the in-sync set needs no forced start, unless it waits for another
+        // member after a restart. In `raft` and `paxos`, even a voter needs a forced start if the majority is lost.
         let (settled, needless) = match self.is_voting() {
             true => (true, false),
-            false => (c.epoch == self.hard.epoch, self.is_member()),
+            false => (
+                c.epoch == self.hard.epoch,
+                self.is_member() && !self.must_wait(self.log.last()),
+            ),
         };
         let known = settled && c.epoch > Epoch::ZERO && c.replicas.contains(&self.me.node);
         if !known || self.primary.is_some() || needless || !self.promise_is_over(now.mono) {

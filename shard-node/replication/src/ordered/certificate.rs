@@ -1,9 +1,14 @@
-//! Loss certificates: records of what a failover in `async` or a forced start has lost.
+//! Loss certificates: records of what a failover in `async`, a forced start or an unverified election has lost.
 //!
 //! - The new primary opens the certificate. The extent of the loss is unknown at that time.
 //! - A replica with a diverged log records the lost entries on disk before it removes them ([`LogChange::Diverged`]).
 //! - An old primary that lost nothing writes an empty record. The record of an old primary is always complete, because
 //!   its log has every entry that it acknowledged. Records of other replicas can be incomplete.
+//!
+//! # Unverified elections
+//! An election with a restarted replica usually loses nothing ([`super::restart`]), so the winner opens no certificate.
+//! A replica that then has to remove entries from before that election records them. It cannot rely on its commit index
+//! for that, because a primary acknowledges an entry before the new commit index is durable.
 //!
 //! # Empty epochs
 //! An epoch is empty if no write was acknowledged in it, because its elected primary never led or never had a lease.
@@ -22,7 +27,8 @@
 //!
 //! A member of the in-sync set never deletes its state. A pending compare-and-swap, even from an earlier incarnation,
 //! could still promote this member, and the new primary would have no data. Instead, the member stops answering, so the
-//! primary removes it from the set. The replica deletes its state only after that removal.
+//! primary removes it from the set. The replica deletes its state only after that removal. A primary of `raft` or
+//! `paxos` never removes a silent voter, so a voter deletes its state once the conflicting entry is committed.
 //!
 //! # Replaced replicas
 //! If a replica is removed from the group while it is down, no primary contacts it after its restart. The replica
@@ -32,7 +38,7 @@
 use super::body::Body;
 use super::core::OrderedReplica;
 use crate::contract::{Divergence, Effect, LogChange, SnapshotMeta};
-use fulcrum_types::{BootId, DataId, Epoch, GroupConfiguration, Index, LogPosition, NodeId, Now};
+use fulcrum_types::{BootId, DataId, Entry, Epoch, GroupConfiguration, Index, LogPosition, NodeId, Now, Payload};
 
 /// Derives a new data id by hashing the old id, the boot id and the epoch with splitmix64.
 fn next_data_id(data: DataId, boot: BootId, epoch: Epoch) -> DataId {
@@ -178,16 +184,36 @@ impl OrderedReplica {
     /// replica has not seen them commit.
     ///
     /// These entries conflict with the primary's log, whose entry at `from` has the epoch `conflicting`. They can have
-    /// been acknowledged only if an `async` failover or a forced start lost them.
+    /// been acknowledged only if an `async` failover, a forced start or an unverified election lost them.
     fn may_have_acknowledged(&self, from: Index, conflicting: Epoch) -> bool {
         let forced = self.hard.forced;
         let epoch = self.log.epoch_at(from);
-        self.may_have_lost(epoch.unwrap_or_default()) || (epoch < Some(forced) && forced <= conflicting)
+        if self.may_have_lost(epoch.unwrap_or_default()) || (epoch < Some(forced) && forced <= conflicting) {
+            return true;
+        }
+        let unverified = self.hard.configuration.unverified.max(self.backup.unverified);
+        let through = self.acknowledged_through(from);
+        let is_write = |entry: &Entry| entry.position.index <= through && entry.payload != Payload::Noop;
+        epoch < Some(unverified) && self.log.entries_from(from).any(is_write)
+    }
+
+    /// The highest index from `from` on that may have been acknowledged. This replica knows it if it stepped down as
+    /// primary in the epoch of all these entries. Otherwise all of them count as acknowledged.
+    fn acknowledged_through(&self, from: Index) -> Index {
+        let last = self.log.last();
+        match self.hard.acknowledged {
+            Some((epoch, index)) if epoch == last.epoch && Some(epoch) == self.log.epoch_at(from) => {
+                index.min(last.index)
+            }
+            _ => last.index,
+        }
     }
 
     /// Whether the entries from `from` on must be kept for now, although they conflict with the primary's log.
     pub(super) fn must_keep(&self, from: Index) -> bool {
-        from <= self.commit && (self.is_member() || !self.changes.is_settled()) && !planted!(self, TruncateBelowCommit)
+        let is_outvoted = self.is_voting() && self.backup.leader_commit >= from;
+        let may_be_needed = (self.is_member() && !is_outvoted) || !self.changes.is_settled();
+        from <= self.commit && may_be_needed && !planted!(self, TruncateBelowCommit)
     }
 
     /// Records the entries from `from` on as lost. The record is durable before any of them is removed. `conflicting`
@@ -196,17 +222,11 @@ impl OrderedReplica {
         if planted!(self, ForgetDivergence) {
             return;
         }
-        let old_epoch = self.log.epoch_at(from).unwrap_or_default();
-        let last = self.log.last().index;
         let led = self.hard.led;
         // The record is incomplete if some lost entries were already compacted, because it cannot list them.
-        let complete = led > Epoch::ZERO && from > self.log.compacted().index;
-        // If this incarnation was primary in the epoch of all lost entries, it knows the highest index that it may have
-        // acknowledged. Otherwise, treat all lost entries as acknowledged.
-        let acknowledged_through = match self.acknowledged_here {
-            Some((epoch, index)) if epoch == old_epoch && epoch == self.log.last().epoch => index.min(last),
-            _ => last,
-        };
+        // Outside `async`, `led` can also be left over from an earlier epoch than that of the lost entries.
+        let is_reporter = led > Epoch::ZERO && (self.may_have_lost(led) || led >= self.log.last().epoch);
+        let complete = is_reporter && from > self.log.compacted().index;
         let old_epoch = if complete { led } else { self.log.last().epoch };
         // The surviving entry's epoch (`conflicting`) can be older than `old_epoch`: a newer primary can hold old
         // entries that this replica never received. In that case, use the current epoch as `new_epoch`. This is valid
@@ -221,7 +241,7 @@ impl OrderedReplica {
             new_epoch,
             common: self.log.position_at(from.prev()).unwrap_or_default(),
             entries: self.log.entries_from(from).cloned().collect(),
-            acknowledged_through,
+            acknowledged_through: self.acknowledged_through(from),
             complete,
         };
         self.write(LogChange::Diverged(divergence), effects);
@@ -266,7 +286,8 @@ impl OrderedReplica {
     /// Sends the committed history to a removed replica. That replica may be a former primary with losses to report.
     pub(super) fn send_history(&self, now: Now, to: NodeId, effects: &mut Vec<Effect>) {
         let ready = self.primary.as_ref().is_some_and(|p| p.ready);
-        if !self.may_have_lost(Epoch::ZERO) || !ready || self.peers().any(|peer| peer == to) {
+        let may_have_lost = self.may_have_lost(Epoch::ZERO) || self.hard.configuration.unverified > Epoch::ZERO;
+        if !may_have_lost || !ready || self.peers().any(|peer| peer == to) {
             return;
         }
         let starts = self.log.starts().iter().copied();
@@ -277,8 +298,9 @@ impl OrderedReplica {
         self.envelope(now).send(to, body, effects);
     }
 
-    /// Records the losses of the last epoch that this replica led: its entries that the surviving history lacks. Called
-    /// after this replica was removed from the group. The replica does not delete its data; its node does that later.
+    /// Records the entries of this replica that the surviving history lacks, after the replica was removed from the
+    /// group. A former primary of `async` does so, and any replica whose log ends before an unverified epoch. The node
+    /// keeps the replica until its hard state shows neither.
     ///
     /// The sending primary has committed every entry that it inherited. Entries of earlier epochs that are missing from
     /// its history are therefore lost.
@@ -292,20 +314,28 @@ impl OrderedReplica {
         let led = self.hard.led;
         let c = &self.hard.configuration;
         let replaced = c.epoch == self.hard.epoch && !c.replicas.contains(&self.me.node) && !self.is_member();
-        if !self.may_have_lost(led) || !replaced || led == Epoch::ZERO || led >= self.hard.epoch || !self.follows(from)
-        {
+        let has_led = self.may_have_lost(led) && led > Epoch::ZERO && led < self.hard.epoch;
+        let is_unverified = self.hard.predates_unverified_epoch();
+        if !(has_led || is_unverified) || !replaced || !self.follows(from) {
             return;
         }
-        let Some((new_epoch, _)) = epoch_starts.iter().find(|(epoch, _)| *epoch > led) else {
+        let ended = if has_led { led } else { self.log.last().epoch };
+        let Some((new_epoch, _)) = epoch_starts.iter().find(|(epoch, _)| *epoch > ended) else {
             return;
         };
         match self.first_outside(committed, epoch_starts) {
-            Some(from) => self.record_divergence(from, *new_epoch, effects),
-            None => {
+            Some(from) if has_led || from <= self.commit || self.may_have_acknowledged(from, *new_epoch) => {
+                self.record_divergence(from, *new_epoch, effects);
+            }
+            None if has_led => {
                 self.record_nothing_lost(*new_epoch, self.log.last(), effects);
                 self.hard.led = Epoch::ZERO;
                 self.persist_hard_state(effects);
             }
+            _ => {}
+        }
+        if is_unverified {
+            self.drop_state(effects);
         }
     }
 

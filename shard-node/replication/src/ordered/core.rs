@@ -9,6 +9,7 @@ use super::in_sync::failover_backoff::FailoverBackoff;
 use super::log::Log;
 use super::primary::Primary;
 use super::replicated_time::GroupTime;
+use super::restart::Restart;
 use crate::contract::{
     CasOutcome, Effect, HardState, Header, Idle, Input, LogChange, Message, Options, Replica, Restored, Status,
 };
@@ -44,9 +45,7 @@ pub struct OrderedReplica {
     /// Whether the log is known to hold every entry that this replica has acknowledged. After a restart, the disk may
     /// be an older copy, so this is false until a primary or an election confirms the log.
     pub(super) confirmed: bool,
-    /// The last epoch that this incarnation led, and the highest index that it may have acknowledged there. Needed for
-    /// loss certificates.
-    pub(super) acknowledged_here: Option<(Epoch, Index)>,
+    pub(super) restart: Restart,
     /// Wall clock of each peer in milliseconds, and when it was received on this node's monotonic clock (rule 11).
     pub(super) walls: BTreeMap<NodeId, (u64, Mono)>,
     /// Readings of this node's clocks when this incarnation started.
@@ -105,9 +104,13 @@ impl OrderedReplica {
         let found = hard.data;
         let recorded = known && found == restored.data;
         hard.data = restored.data;
-        if !recorded {
-            // The data id changed, so the last entries that this replica appended as primary may be missing. The
-            // replica must therefore not report that nothing was lost.
+        if !known {
+            hard.checked_tail = restored.dropped_tail;
+        }
+        let is_async = hard.configuration.mode(options.mode) == Mode::Async;
+        if !recorded || (is_async && hard.checked_tail != restored.dropped_tail) {
+            // The last entries that this replica appended as primary may be missing. The replica must therefore not
+            // report that nothing was lost.
             hard.led = Epoch::ZERO;
         }
         let given_up = Member {
@@ -151,7 +154,7 @@ impl OrderedReplica {
             // Only an empty disk proves that this replica acknowledged nothing. A stored hard state with epoch 0 is no
             // proof, because the disk may have reverted to an older copy.
             confirmed: !known,
-            acknowledged_here: None,
+            restart: Restart::new(restored.dropped_tail, known && restored.unchecked),
             walls: BTreeMap::new(),
             started: now,
             time: GroupTime::default(),
@@ -571,10 +574,13 @@ impl Replica for OrderedReplica {
             Input::Alter {
                 min_in_sync,
                 mode_change,
+                wait_after_restart,
             } => {
+                self.options.wait_after_restart = wait_after_restart;
                 self.options.min_in_sync = min_in_sync;
                 self.options.mode_change = mode_change;
             }
+            Input::DiskChecked { reverted } => self.on_disk_checked(reverted, effects),
             Input::Leave => self.on_leave(now, effects),
             Input::HandOver { to } => self.on_hand_over(now, to, effects),
             Input::LeaseGone { node } => self.on_lease_gone(node),
@@ -609,6 +615,7 @@ impl Replica for OrderedReplica {
             compacted: self.log.compacted(),
             staleness: self.provable_staleness(now.mono),
             needs_forced_start: self.needs_forced_start(now.mono),
+            waits_for: self.waits_for(now.mono),
             peers: self.peer_status(now.mono),
             probed: self.probed(now.mono),
         }

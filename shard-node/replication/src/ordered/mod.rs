@@ -84,7 +84,8 @@
 //! - Idle groups: `quiescence`.
 //! - Changes between the modes: `mode_change`.
 //! - Clocks and reads: `lease`, `reads`, `replicated_time`, `wall`.
-//! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks).
+//! - Diverged and lost data: `certificate`, `snapshot`, `reverted` (older copies of disks), `restart` (elections after
+//!   a restart).
 //! - Tests: `invariants` runs after every step, `planted` contains deliberate bugs.
 //!
 //! # Limitations
@@ -120,6 +121,7 @@ mod quorum;
 mod reads;
 mod replicate;
 mod replicated_time;
+mod restart;
 mod reverted;
 mod snapshot;
 mod staleness;

@@ -114,7 +114,7 @@ impl OrderedReplica {
         );
         self.backup.staleness = super::staleness::Staleness::default();
         self.backup.incoming = None;
-        self.confirmed = true;
+        self.confirm_log(effects);
         let noop = self.log.last().index.next();
         let peers = self
             .peers()
@@ -166,7 +166,7 @@ impl OrderedReplica {
     pub(super) fn step_down(&mut self, reason: &'static str, effects: &mut Vec<Effect>) {
         let Some(primary) = self.primary.take() else { return };
         let answered = primary.acknowledged.max(primary.answered_alone);
-        self.acknowledged_here = Some((self.hard.epoch, answered));
+        self.hard.acknowledged = Some((self.hard.epoch, answered));
         let last = self.log.last().index;
         if last > primary.acknowledged {
             effects.push(Effect::Abandon { through: last, reason });

@@ -297,6 +297,7 @@ impl Sender<'_> {
             acknowledged: peer.persisted,
             acknowledged_data: peer.data.unwrap_or_default(),
             forced: self.core.hard.forced,
+            unverified: self.core.hard.configuration.unverified,
         };
         let body = Body::Append {
             previous: self.core.log.position_at(previous).unwrap_or_default(),

@@ -19,14 +19,14 @@
 //! primary, even if it was not a member. It follows the forced start procedure and opens a loss certificate. If any
 //! replica has not answered, the group waits for an operator, because that replica may have a longer log.
 //!
-//! Limitation: a reversion goes undetected if the copy was made after the last increment of the disk version and no
-//! other member answers.
+//! A reversion goes undetected if the copy was made after the last increment of the disk version and no other holder of
+//! the missing entries answers. [`super::restart`] covers that case.
 
 use super::body::{HeartbeatClocks, LogExtent};
 use super::campaign::advanced;
 use super::core::OrderedReplica;
 use crate::contract::{Effect, Header};
-use fulcrum_types::{Epoch, Index, LogPosition, Member, Mode, Mono, NodeId, Now};
+use fulcrum_types::{BootId, Epoch, Index, LogPosition, Member, Mode, Mono, NodeId, Now};
 use std::cmp::Reverse;
 
 impl OrderedReplica {
@@ -36,6 +36,9 @@ impl OrderedReplica {
             committed: self.log.position_at(self.commit).unwrap_or_default(),
             leader_commit: self.backup.leader_commit,
             reverted_from: self.hard.reverted_from,
+            has_dropped_tail: self.has_dropped_tail(),
+            waits: self.must_wait(self.log.last()),
+            asked_by: BootId::ZERO,
         }
     }
 

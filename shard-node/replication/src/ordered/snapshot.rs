@@ -244,7 +244,9 @@ impl OrderedReplica {
         if chunk.number == incoming.next {
             let replaced = chunk.last.as_ref().filter(|meta| !self.log.holds(meta.position));
             let diverged = replaced.and_then(|meta| self.first_beyond(meta));
-            if diverged.is_some_and(|from| self.must_keep(from)) {
+            // Only a heartbeat tells whether the replaced entries belong in a loss certificate.
+            let is_uninformed = transfer != FROM_VOTER && self.backup.heartbeat_ack.is_none();
+            if diverged.is_some_and(|from| is_uninformed || self.must_keep(from)) {
                 self.read_configuration(now, effects);
                 return;
             }

@@ -30,6 +30,8 @@ impl Rig {
             boot: BootId(100),
             data: DataId(ME),
             reverted: false,
+            unchecked: false,
+            dropped_tail: 0,
             hard_state: None,
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
@@ -228,6 +230,8 @@ pub fn hard(configuration: GroupConfiguration, commit: u64, led: u64) -> HardSta
         forced: Epoch::ZERO,
         reverted_from: DataId::ZERO,
         voted: None,
+        checked_tail: 0,
+        acknowledged: None,
     }
 }
 

@@ -333,6 +333,24 @@ impl State {
         let boot = BootId(1_000 * node.boots + id.0);
         node.core = OrderedReplica::new(options, node.disk.restored(boot), node.now());
         self.send_record(id);
+        // The model has no older copies of disks. Answer the replica's probes at once, so that it skips no epochs.
+        for from in IDS.into_iter().filter(|other| *other != id) {
+            let header = Header {
+                data: self.node(from).disk.data,
+                wall_ms: WALL,
+                ..Header::default()
+            };
+            let body = Body::ProbeReply {
+                extent: LogExtent {
+                    asked_by: boot,
+                    ..LogExtent::default()
+                },
+                eligible: false,
+                healthy: true,
+            };
+            let message = Message { header, body };
+            self.step(id, Input::Receive { from, message });
+        }
     }
 
     // ---- the runner of a core ----

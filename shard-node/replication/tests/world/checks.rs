@@ -37,6 +37,10 @@ pub struct Checks {
     pub left_votes: Vec<(u64, ConfigVersion)>,
     /// Number of changes to `sync` that a frozen voter has cancelled.
     pub cancelled_changes: u64,
+    /// The node that runs on an older copy of its disk under its old data id.
+    pub undetected: Option<NodeId>,
+    /// All no-ops that were appended. No client waits for one, so a loss certificate need not list it.
+    pub noops: BTreeSet<(Index, Epoch)>,
 }
 
 impl Checks {
@@ -52,6 +56,8 @@ impl Checks {
                 .diverged
                 .extend(d.entries.iter().map(|e| (e.position.index, e.position.epoch))),
             LogChange::Append(entries) => {
+                let noops = entries.iter().filter(|e| e.payload == Payload::Noop);
+                self.noops.extend(noops.map(|e| (e.position.index, e.position.epoch)));
                 let noop = entries.iter().find(|e| e.payload == Payload::Noop);
                 if let Some(noop) = noop {
                     self.epochs_led.entry(noop.position.epoch).or_insert(id);
@@ -249,6 +255,7 @@ impl World {
                 .any(|m| m.node == *node && m.data == durable.data);
             if let Some(last) = entries.last()
                 && listed
+                && self.checks.undetected != Some(*node)
                 && !durable.holds(last.position)
             {
                 self.checks.fail(format!(

@@ -10,6 +10,8 @@ pub struct Disk {
     /// Whether the runner has noticed that this disk is an older copy. The next write of the hard state clears this
     /// flag.
     pub reverted: bool,
+    /// See [`Restored::dropped_tail`].
+    pub dropped_tail: u64,
     pub hard: Option<HardState>,
     pub compacted: LogPosition,
     pub compacted_time: ReplicatedTime,
@@ -25,6 +27,7 @@ impl Disk {
         Self {
             data,
             reverted: false,
+            dropped_tail: 0,
             hard: None,
             compacted: LogPosition::default(),
             compacted_time: ReplicatedTime::default(),
@@ -149,6 +152,8 @@ impl Disk {
             boot,
             data: self.data,
             reverted: self.reverted,
+            unchecked: false,
+            dropped_tail: self.dropped_tail,
             hard_state: self.hard.clone(),
             compacted: self.compacted,
             compacted_time: self.compacted_time,

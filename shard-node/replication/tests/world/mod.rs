@@ -130,6 +130,7 @@ impl World {
             Input::Alter {
                 min_in_sync,
                 mode_change,
+                wait_after_restart: self.options.wait_after_restart,
             },
         );
     }

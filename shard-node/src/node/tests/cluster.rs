@@ -7,6 +7,7 @@ mod failovers;
 mod leaderless;
 mod quiescence;
 mod readiness;
+mod restarts;
 mod transactions;
 mod voting;
 mod watches;
@@ -83,6 +84,11 @@ impl World {
     }
 
     fn start(&mut self, id: NodeId) {
+        self.start_with(id, [Event::Map(Arc::new(map(self.options.clone())))]);
+    }
+
+    /// Starts a node, and passes it these events before the group's configuration.
+    fn start_with(&mut self, id: NodeId, events: impl IntoIterator<Item = Event>) {
         self.boots += 1;
         let (backend, clean) = self.disks[&id].open(Arc::new(|_: BatchDone| {}));
         let mut drawn = id.0 * 1000 + self.boots;
@@ -97,8 +103,7 @@ impl World {
         let store = Store::new(Box::new(backend));
         let node = Node::open(NodeSettings::new(id), store, boot, entropy, at(self.ms)).unwrap();
         self.nodes.insert(id, node);
-        self.inbox
-            .push_back((id, Event::Map(Arc::new(map(self.options.clone())))));
+        self.inbox.extend(events.into_iter().map(|event| (id, event)));
         let configuration = self.configuration.clone();
         self.inbox.push_back((
             id,

@@ -70,6 +70,7 @@ pub(super) fn status(role: Role) -> Status {
         staleness: None,
         needs_forced_start: false,
         peers: Vec::new(),
+        waits_for: Vec::new(),
         probed: Vec::new(),
     }
 }

@@ -35,7 +35,8 @@ fn ended(batches: &[Durability]) -> Ended {
         assert_eq!(done.recv().unwrap().result, Ok(()));
         store.persisted(id);
         let bytes = fs::read(&journal).unwrap();
-        ends.push(bytes.iter().rposition(|b| *b != 0).unwrap() + 1);
+        // The last header in the file is the end marker.
+        ends.push(memchr::memmem::rfind(&bytes, b"\xF7fulcrum").unwrap());
     }
     drop(store);
     files::trim(&journal);
@@ -183,6 +184,30 @@ fn the_watermark_reveals_missing_synced_batches() {
     store.assert_refused("the last batch was synced");
 }
 
+/// A power loss leaves the watermark outdated, so damage to the last synced batch looks like a torn write.
+#[test]
+fn a_dropped_tail_is_recorded_for_all_later_starts() {
+    let intact = ended(&[Durability::Synced; 3]);
+    files::forget_synced(intact.path());
+    let recorded = |store: &Ended| dropped_tail(&Store::new(Box::new(open_disk(store.path()).0))).unwrap();
+    assert_eq!(recorded(&intact.copy()), 0);
+    let start = intact.ends[1];
+    let damages: [&dyn Fn(&mut Vec<u8>); 4] = [
+        &|bytes| bytes[start + 2] ^= 1,
+        &|bytes| bytes[start + 60] ^= 1,
+        &|bytes| bytes[start..].fill(0),
+        &|bytes| bytes.truncate(start),
+    ];
+    for (number, damage) in damages.into_iter().enumerate() {
+        let store = intact.copy();
+        store.damage(damage);
+        let id = recorded(&store);
+        assert_ne!(id, 0, "damage {number}");
+        store.write(3);
+        assert_eq!(recorded(&store), id, "damage {number}");
+    }
+}
+
 #[test]
 fn a_missing_journal_is_detected() {
     let store = ended(&[Durability::Synced; 3]);
@@ -202,7 +227,12 @@ fn damage_to_any_byte_of_a_journal_loses_only_unsynced_batches() {
         bytes[at] ^= 1 + (at % 255) as u8;
         fs::write(&store.journal, &bytes).unwrap();
         match Journal::recover(&directory, 0) {
-            Ok(Recovered { changes, journal }) => {
+            Ok(Recovered {
+                changes,
+                has_dropped_tail,
+                journal,
+            }) => {
+                assert!(has_dropped_tail, "byte {at}");
                 assert!(at >= synced, "damage to synced byte {at} was not detected");
                 let kept: usize = if at < store.ends[4] { 4 } else { 5 };
                 assert_eq!(journal.last(), kept as u64, "byte {at}");

@@ -35,12 +35,16 @@ fn bodies() -> Vec<Body> {
         acknowledged: Index(300),
         acknowledged_data: DataId(8),
         forced: Epoch(130),
+        unverified: Epoch(129),
     };
     let extent = LogExtent {
         last: at(1, 128),
         committed: at(1, 9),
         leader_commit: Index(200),
         reverted_from: DataId(6),
+        has_dropped_tail: true,
+        waits: false,
+        asked_by: BootId(11),
     };
     let returned = HeartbeatClocks {
         returned_backup_clock: Some(Mono(5_000_000_000)),
@@ -69,6 +73,7 @@ fn bodies() -> Vec<Body> {
             to: fulcrum_types::Mode::Paxos,
         }),
         left_async_in: Epoch(3),
+        unverified: Epoch(2),
         leaving_votes: true,
         ..configuration.clone()
     };

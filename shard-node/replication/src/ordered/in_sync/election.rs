@@ -146,7 +146,7 @@ impl OrderedReplica {
         let may_defer = self.backup.campaign.deferrals < MAX_DEFERRALS;
         let other_backups = rivals.iter().any(|n| Some(*n) != self.hard.configuration.primary);
         let should_defer = (!in_reach && other_backups) || self.other_is_better(now, probing);
-        let may_lack = self.may_lack_acknowledged(probing);
+        let may_lack = self.may_lack_acknowledged(probing) || self.must_wait(self.log.last());
         let defers = may_lack || (may_defer && should_defer);
         self.backup.campaign.reached = (!in_reach).then(|| followers.map(|(node, _)| *node).collect());
         self.backup.campaign.probing = None;
@@ -181,6 +181,13 @@ impl OrderedReplica {
         let mut replies = probing.replies.iter();
         let ahead = replies.any(|(node, reply)| advanced(reply.extent.last) > own && is_listed(*node));
         ahead && !self.confirmed && !planted!(self, TrustOldCopy)
+    }
+
+    /// Whether this `sync` candidate is known to hold every committed entry. The only member of an in-sync set has no
+    /// log to compare with, although former members can hold entries that its disk has lost.
+    fn is_log_verified(&self) -> bool {
+        let is_last_member = !self.confirmed && self.rivals().is_empty() && self.peers().next().is_some();
+        !is_last_member && self.is_verified(self.log.last())
     }
 
     /// Whether another eligible member should campaign first. That is the case if this replica's wall clock seems wrong
@@ -257,8 +264,14 @@ impl OrderedReplica {
         } else {
             c.version
         };
+        let is_verified = match reason {
+            CampaignReason::NewGroup | CampaignReason::Planned => true,
+            CampaignReason::Forced => false,
+            CampaignReason::Restarted | CampaignReason::PrimarySilent => self.is_async() || self.is_log_verified(),
+        };
         let proposal = GroupConfiguration {
             version,
+            unverified: if is_verified { c.unverified } else { epoch },
             epoch,
             primary: Some(self.me.node),
             in_sync,

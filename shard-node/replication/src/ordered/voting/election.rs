@@ -17,10 +17,6 @@ use crate::ordered::core::OrderedReplica;
 use fulcrum_types::{ConfigVersion, Epoch, GroupConfiguration, LogPosition, Member, Mono, NodeId, Now};
 use std::time::Duration;
 
-/// For this many `grace` periods after a restart, a voter checks the other voters' logs before it votes. See
-/// [`OrderedReplica::may_have_reverted`].
-const CAUTIOUS_GRACES: u32 = 4;
-
 /// Number of epochs by which a voter advances its epoch if its disk may have reverted to an older copy. See
 /// [`OrderedReplica::skip_forgotten_epochs`].
 const FORGOTTEN_EPOCHS: u64 = 100;
@@ -111,13 +107,13 @@ impl OrderedReplica {
         if now.mono < turn && !is_triggered {
             return None;
         }
-        if self.may_have_reverted(now, self.log.last()) {
-            return None;
-        }
         let probing = self.backup.campaign.probing.as_ref();
         if probing.is_none_or(|probing| now.mono.since(probing.since) >= self.election_time()) {
             self.backup.campaign.triggered_by_peer &= probing.is_none();
             self.probe_peers(now, effects);
+        }
+        if self.may_have_reverted(now.mono, self.log.last()) {
+            return None;
         }
         let voters = &self.hard.configuration.in_sync;
         let probing = self.backup.campaign.probing.as_ref()?;
@@ -149,7 +145,7 @@ impl OrderedReplica {
     /// Casts this replica's own vote in the epoch after `newest`, and asks the other voters for their votes.
     fn begin_election(&mut self, now: Now, newest: Epoch, effects: &mut Vec<Effect>) {
         let given_up_at = self.backup.campaign.given_up_at;
-        self.skip_forgotten_epochs(now, self.log.last(), effects);
+        self.skip_forgotten_epochs(now, self.hard.epoch, self.log.last(), effects);
         let epoch = newest.max(self.hard.epoch).next();
         self.hard.voted = Some((epoch, self.me.node));
         self.observe_epoch(now, epoch, effects);
@@ -228,7 +224,14 @@ impl OrderedReplica {
         if self.fetch_missing(now, effects) {
             return;
         }
+        // A gap of this size shows that a voter has skipped epochs, because it could not verify its log.
+        let is_verified = epoch.0 - self.hard.configuration.epoch.0 < FORGOTTEN_EPOCHS;
         let won = GroupConfiguration {
+            unverified: if is_verified {
+                self.hard.configuration.unverified
+            } else {
+                epoch
+            },
             version: ConfigVersion::first_of(epoch),
             epoch,
             primary: Some(self.me.node),
@@ -256,9 +259,9 @@ impl OrderedReplica {
         let healthy = self.is_healthy(now.mono);
         let eligible = self.may_vote(now, header, theirs.last, None);
         if eligible {
-            self.skip_forgotten_epochs(now, theirs.last, effects);
+            self.skip_forgotten_epochs(now, header.epoch, theirs.last, effects);
         }
-        self.reply_to_probe(now, from, (eligible, healthy), effects);
+        self.reply_to_probe(now, from, header, (eligible, healthy), effects);
         let able = healthy && self.is_member();
         if able && advanced(self.log.last()) > advanced(theirs.last) {
             self.backup.campaign.triggered_by_peer = true;
@@ -289,8 +292,8 @@ impl OrderedReplica {
             if (has_voted && !planted!(self, VoteTwice)) || !self.may_vote(now, header, last, given_up_at) {
                 return;
             }
-            self.skip_forgotten_epochs(now, last, effects);
-            if header.epoch < self.hard.epoch {
+            self.skip_forgotten_epochs(now, header.epoch.prev(), last, effects);
+            if header.epoch < self.hard.epoch || header.epoch <= self.forgettable_epoch() {
                 return;
             }
             self.hard.voted = vote;
@@ -320,40 +323,21 @@ impl OrderedReplica {
             && (!self.is_frozen() || planted!(self, VoteWhileFrozen))
             && (is_free || planted!(self, VoteDuringLease))
             && (!behind || planted!(self, VoteForBehind))
-            && !self.may_have_reverted(now, last)
+            && !self.may_have_reverted(now.mono, last)
     }
 
-    /// Whether this replica must not support the candidate yet. That is the case if this replica's disk may have
-    /// reverted to an older copy, and the candidate may lack entries that this replica once acknowledged.
+    /// Before a restarted replica takes part in an election, advances its epoch past those that it may have forgotten.
+    /// `known` is the newest epoch of the candidate, and `candidate` is the end of its log.
     ///
-    /// After a restart, this replica's disk can be an older copy, so its own log cannot show whether the candidate is
-    /// up to date. The replica therefore compares the candidate's log with those of all other voters. If those voters
-    /// do not answer or cannot lead, this replica stops waiting after four `grace` periods.
-    fn may_have_reverted(&self, now: Now, candidate: LogPosition) -> bool {
-        now.mono.since(self.started.mono) < self.options.grace * CAUTIOUS_GRACES && self.is_in_doubt(candidate)
-    }
-
-    /// Like [`Self::may_have_reverted`], but without a time limit.
-    fn is_in_doubt(&self, candidate: LogPosition) -> bool {
-        if self.confirmed || planted!(self, TrustOldCopy) {
-            return false;
-        }
-        let mut others = self.hard.configuration.in_sync.iter().filter(|m| **m != self.me);
-        others.any(|voter| match self.backup.campaign.seen.get(&voter.node) {
-            Some(report) => report.data == voter.data && advanced(report.extent.last) > advanced(candidate),
-            None => true,
-        })
-    }
-
-    /// Advances the epoch by `FORGOTTEN_EPOCHS` before this replica takes part in an election. Does so only if the disk
-    /// may have reverted to an older copy and the replica has not read the newest epoch from the metadata store.
-    ///
-    /// The replica may have voted or acknowledged entries in epochs that it has forgotten. If an election reused one of
-    /// these epochs, two different entries could have the same position, and no replica would notice.
-    fn skip_forgotten_epochs(&mut self, now: Now, candidate: LogPosition, effects: &mut Vec<Effect>) {
-        if self.record.is_none() && self.is_in_doubt(candidate) {
-            self.confirmed = true;
-            self.observe_epoch(now, Epoch(self.hard.epoch.0 + FORGOTTEN_EPOCHS), effects);
+    /// The replica may have voted or acknowledged entries in the forgotten epochs. If an election reused one of them,
+    /// two different entries could have the same position, and no replica would notice. If too few voters have reported
+    /// their epochs, the replica skips `FORGOTTEN_EPOCHS`. The winner then marks its epoch as unverified.
+    fn skip_forgotten_epochs(&mut self, now: Now, known: Epoch, candidate: LogPosition, effects: &mut Vec<Effect>) {
+        self.observe_epoch(now, self.forgettable_epoch(), effects);
+        if !self.is_verified(candidate) {
+            self.confirm_log(effects);
+            let newest = self.hard.epoch.max(known);
+            self.observe_epoch(now, Epoch(newest.0.saturating_add(FORGOTTEN_EPOCHS)), effects);
         }
     }
 
@@ -375,6 +359,8 @@ impl OrderedReplica {
         if !planted!(self, LeadAgain) {
             self.marked = Epoch::ZERO;
         }
+        // Store what this primary has acknowledged, so that its last entries cause no loss certificate after a crash.
+        self.persist_hard_state(effects);
         self.backup.election_timeout_until = now.mono + self.options.retry_after;
     }
 }

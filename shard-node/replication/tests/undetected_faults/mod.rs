@@ -1,0 +1,138 @@
+//! Runs in which one replica loses acknowledged entries and keeps its data id. The disk version reveals nothing. Other
+//! replicas are often down meanwhile, for longer than a restarted replica waits by default.
+
+use super::{Simulation, variable};
+use fulcrum_types::{Mode, NodeId};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// The recovery drops the last writes, and reports that. No acknowledged entry may be lost.
+    DroppedTail,
+    /// An older copy of the disk, with `wait_after_restart`. No acknowledged entry may be lost.
+    OldDiskWithWait,
+    /// An older copy of the disk. A loss certificate must list each lost write.
+    OldDisk,
+}
+
+impl Simulation {
+    fn disturb_in(&mut self, mode: Mode, steps_max: u64) {
+        let steps = self.rng.below(steps_max);
+        match mode.is_voting() {
+            true => self.disturb_voters(steps),
+            false => self.disturb(steps),
+        }
+    }
+
+    /// Writes a few entries at the primary, if there is one.
+    fn write_some(&mut self) {
+        for _ in 0..3 {
+            let id = self.writer();
+            self.world.propose(id, &["x"]);
+            self.world.pass(25);
+        }
+    }
+
+    /// Removes the last writes from the disk of `victim`, and stops some of the other nodes.
+    fn revert_undetected(&mut self, victim: NodeId, fault: Fault) {
+        self.world.revert_disk(victim, false);
+        self.world.checks.undetected = Some(victim);
+        // As after a forced start, the group may lose entries that a certificate then lists.
+        self.world.checks.forced |= fault == Fault::OldDisk;
+        for id in self.ids.clone() {
+            let crashes = id == victim || self.rng.chance(60);
+            if crashes {
+                self.world.crash(id);
+            }
+            // The other nodes can have an ordinary torn write.
+            if crashes && fault == Fault::DroppedTail && (id == victim || self.rng.chance(30)) {
+                let tail = self.world.next_id();
+                self.with(id, |node| node.durable.dropped_tail = tail);
+            }
+        }
+    }
+
+    /// Returns the number of acknowledged writes that the run has lost.
+    fn play_undetected(mut self, mode: Mode, fault: Fault) -> Result<usize, String> {
+        self.world.pass(1_000 * self.ids.len() as u64);
+        self.disturb_in(mode, 300);
+        let (victim, lagging) = (self.node(), self.node());
+        if self.rng.chance(70) {
+            self.world.blind.clear();
+            self.repair();
+            self.world.pass(3_000);
+        }
+        if lagging != victim {
+            self.world.crash(lagging);
+            self.world.pass(self.rng.below(2_000));
+        }
+        self.world.copy_disk(victim);
+        match self.rng.chance(70) {
+            true => self.write_some(),
+            false => self.disturb_in(mode, 600),
+        }
+        if !self.survives_loss_of(victim) {
+            return Ok(0);
+        }
+        self.revert_undetected(victim, fault);
+        let absent = self.newest_holder(victim);
+        for _ in 0..=self.rng.below(2) {
+            for id in self.ids.clone() {
+                if id == victim || (id != absent && self.world.nodes[&id].core.is_none()) {
+                    self.world.restart(id);
+                }
+            }
+            self.world.pass(self.rng.below(9_000));
+            self.write_some();
+        }
+        self.disturb_in(mode, 300);
+        let result = self.heal();
+        if self.world.tracing {
+            self.world.trace.iter().for_each(|line| eprintln!("{line}"));
+        }
+        result.map(|()| self.lost().len())
+    }
+
+    /// The node with the longest log on disk, except `victim`.
+    fn newest_holder(&self, victim: NodeId) -> NodeId {
+        let others = self.ids.iter().copied().filter(|id| *id != victim);
+        others
+            .max_by_key(|id| self.world.nodes[id].durable.last())
+            .unwrap_or(victim)
+    }
+}
+
+/// Returns the number of runs that lost acknowledged writes.
+fn run(fault: Fault) -> usize {
+    let only = variable("SIM_SEED");
+    let seeds = only.map_or(1..=variable("SIM_SEEDS").unwrap_or(60), |seed| seed..=seed);
+    let (mut broken, mut lossy) = (Vec::new(), 0);
+    for (seed, mode) in seeds.flat_map(|seed| [Mode::Sync, Mode::Raft, Mode::Paxos].map(|mode| (seed, mode))) {
+        let mut sim = Simulation::build(seed, mode, |world| {
+            world.options.wait_after_restart = fault == Fault::OldDiskWithWait;
+            world.options.min_in_sync = 2;
+            world.tracing = only.is_some();
+        });
+        (sim.loses_disks, sim.replace) = (false, false);
+        match sim.play_undetected(mode, fault) {
+            Ok(lost) => lossy += usize::from(lost > 0),
+            Err(reason) => broken.push(format!("seed {seed} {mode}: {reason}")),
+        }
+    }
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    lossy
+}
+
+#[test]
+fn a_dropped_tail_loses_no_acknowledged_entry() {
+    assert_eq!(run(Fault::DroppedTail), 0);
+}
+
+#[test]
+fn one_old_disk_loses_no_acknowledged_entry_with_wait_after_restart() {
+    assert_eq!(run(Fault::OldDiskWithWait), 0);
+}
+
+#[test]
+fn a_certificate_lists_every_write_that_an_old_disk_loses() {
+    assert!(run(Fault::OldDisk) > 0, "no run has lost a write");
+}
