@@ -76,7 +76,7 @@ services:
 
   router-1:
     <<: *fulcrum
-    command: &router [fulcrum-router, "--listen=0.0.0.0:7400", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
+    command: &router [fulcrum-router, "--listen=0.0.0.0:7400", "--nodes=shard-node-1:7401,shard-node-2:7401,shard-node-3:7401", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
     ports: ["127.0.0.1:7400:7400"]
 
   router-2:
@@ -86,7 +86,7 @@ services:
 
   coordinator:
     <<: *fulcrum
-    command: [fulcrum-coordinator, "--listen=0.0.0.0:7450", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
+    command: [fulcrum-coordinator, "--listen=0.0.0.0:7450", "--nodes=shard-node-1:7401,shard-node-2:7401,shard-node-3:7401", "--metrics-listen=0.0.0.0:9400", --insecure-listen]
     ports: ["127.0.0.1:7450:7450"]
 
   otel-collector:

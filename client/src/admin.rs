@@ -98,6 +98,10 @@ pub struct NodeStatus {
     pub replicas: u32,
     /// Whether the node holds a valid lease in the metadata store, as far as the router can tell.
     pub leased: bool,
+    /// Version of the node's cluster map. Zero if the node has none, or is unreachable.
+    pub map_version: MapVersion,
+    /// Describes the problem if the node has no connection of its own to the metadata store.
+    pub metadata_problem: Option<String>,
     /// Whether the node is being drained.
     pub draining: bool,
     /// Minimum time between two failovers of one group. `None` if the node did not report it.
@@ -484,6 +488,8 @@ fn status(wire: v1::StatusResponse) -> Result<ClusterStatus, Error> {
         primaries: node.primaries,
         replicas: node.replicas,
         leased: node.leased,
+        map_version: MapVersion(node.map_version),
+        metadata_problem: Some(node.metadata_problem).filter(|problem| !problem.is_empty()),
         draining: node.draining,
         failover_pauses: node.failover_pauses.map(Into::into),
         disk: node.disk.map(|disk| DiskSpace {

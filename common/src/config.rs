@@ -8,8 +8,8 @@
 use crate::error::StartError;
 use crate::tls::TlsConfig;
 use config::{Config, Environment, File, FileFormat, Map};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -248,6 +248,24 @@ pub mod duration {
         }
         Some(Duration::from_millis(total))
     }
+}
+
+/// Accepts a list, as in configuration files, or a comma-separated string, as in environment variables and flags.
+pub fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Written {
+        List(Vec<String>),
+        Text(String),
+    }
+    Ok(match Written::deserialize(deserializer)? {
+        Written::List(list) => list,
+        Written::Text(text) => text
+            .split(',')
+            .map(|one| one.trim().to_owned())
+            .filter(|one| !one.is_empty())
+            .collect(),
+    })
 }
 
 #[cfg(test)]

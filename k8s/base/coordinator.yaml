@@ -127,6 +127,7 @@ spec:
         - --etcd=http://fulcrum-etcd-0.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-1.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379,http://fulcrum-etcd-2.fulcrum-etcd.$(POD_NAMESPACE).svc.cluster.local:2379
         - --log=info
         - --log-format=json
+        - --nodes=fulcrum-shard-node-0.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-1.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node-2.fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401,fulcrum-shard-node.$(POD_NAMESPACE).svc.cluster.local:7401
         env:
         - name: POD_NAMESPACE
           valueFrom:

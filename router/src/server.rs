@@ -147,13 +147,13 @@ impl Router {
     ) -> Result<RunningRouter, StartError> {
         let registry = Registry::new();
         let tls = Tls::open(&config.tls, &registry)?;
-        let map = store.load_map_at_start().await.map_err(|error| no_metadata(&error))?;
+        let (map, tokens) = store.load_at_start().await.map_err(|error| no_metadata(&error))?;
         let table = Arc::new(RoutingTable::new(map));
         let metrics = Metrics::new(&registry)?;
         let transactions = TransactionMetrics::new(&registry)?;
-        store.register_rollback(&registry)?;
+        store.register_metrics(&registry)?;
         let guard = Guard::open(&config.auth, clock.clone(), &registry)?;
-        guard.learn(&*store.tokens().await.map_err(|error| no_metadata(&error))?);
+        guard.learn(&tokens);
         guard.warn_if_open(config.listen);
         let audit = Audit::open(&config.audit, clock.clone())?;
         let cluster_clock = ClusterClock::new(clock.clone());

@@ -60,6 +60,9 @@ pub struct RouterArguments {
     /// Listen address for the read-only web console; not served if omitted
     #[arg(long, value_name = "ADDR")]
     pub console_listen: Option<SocketAddr>,
+    /// Addresses of shard-nodes, separated by commas, for a start without etcd [default: those of the last run]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    pub nodes: Option<String>,
     /// Arguments that all processes have.
     #[command(flatten)]
     pub common: CommonArgs,
@@ -73,6 +76,9 @@ pub struct CoordinatorArguments {
     /// Listen address for clients; port 0 selects a free one [default: 127.0.0.1:7450]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
+    /// Addresses of shard-nodes, separated by commas, for a start without etcd [default: those of the last run]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    pub nodes: Option<String>,
     /// Arguments that all processes have.
     #[command(flatten)]
     pub common: CommonArgs,
@@ -152,6 +158,7 @@ impl RouterArguments {
     pub fn overrides(&self) -> Overrides {
         self.common
             .overrides("router", "cluster_id")
+            .set("nodes", self.nodes.as_ref())
             .set("router.listen", self.listen)
             .set("router.console_listen", self.console_listen)
     }
@@ -163,6 +170,7 @@ impl CoordinatorArguments {
     pub fn overrides(&self) -> Overrides {
         self.common
             .overrides("coordinator", "cluster_id")
+            .set("nodes", self.nodes.as_ref())
             .set("coordinator.listen", self.listen)
     }
 }

@@ -23,13 +23,14 @@ use fulcrum_common::ClusterId;
 use fulcrum_common::durable_file;
 use fulcrum_common::entropy::random_u64;
 use fulcrum_common::metadata::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchStream,
+    Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome,
+    WatchStream,
 };
 use fulcrum_types::NodeId;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
@@ -43,6 +44,8 @@ const DIRECTORY: &str = "directory";
 const COPIED: &str = "another running process uses a copy of this data directory; stop one of the two";
 /// Margin for lease expiry, because a lease can expire slightly late.
 const LEASE_SLACK: Duration = Duration::from_secs(2);
+/// A longer time between two checks means that etcd was down. etcd renews all leases when it returns.
+const LEASE_GAP: Duration = Duration::from_secs(3);
 
 /// Access to cluster metadata for a node with a data directory. Every call fails until the data is known to belong to
 /// the cluster.
@@ -53,9 +56,8 @@ pub struct OwnCluster {
     data_dir: PathBuf,
     /// Duration of a node's lease. A dead process may still hold one for this long.
     lease: Duration,
-    /// When this process began to wait for a lease to expire. The lease belongs to another process that has the same
-    /// directory id as this one.
-    waiting_since: OnceLock<Instant>,
+    /// When this process first and last found the lease of another process that has the same directory id.
+    lease_seen: Mutex<Option<(Instant, Instant)>>,
     checked: OnceCell<Compare>,
     refused: watch::Sender<Option<String>>,
 }
@@ -76,7 +78,7 @@ impl OwnCluster {
             cluster,
             data_dir: data_dir.to_owned(),
             lease,
-            waiting_since: OnceLock::new(),
+            lease_seen: Mutex::default(),
             checked: OnceCell::new(),
             refused: watch::Sender::new(None),
         }
@@ -129,15 +131,24 @@ impl OwnCluster {
             Taken::Ours(compare) => Ok(compare),
             Taken::Rejected(reason) => Err(self.refuse(reason)),
             Taken::Alive => {
-                let since = *self.waiting_since.get_or_init(Instant::now);
                 // If the other process's lease outlasts a full lease period, that process is still running and renewing
                 // it.
-                match since.elapsed() > self.lease + LEASE_SLACK {
+                match self.note_lease() > self.lease + LEASE_SLACK {
                     true => Err(self.refuse(COPIED.to_owned())),
                     false => Err(MetadataError::Unavailable(self.claim.leased())),
                 }
             }
         }
+    }
+
+    /// Records that another process has a lease. Returns for how long this process has seen that without a gap.
+    fn note_lease(&self) -> Duration {
+        let now = Instant::now();
+        let mut seen = self.lease_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = seen.filter(|(_, last)| now - *last <= LEASE_GAP);
+        let first = recent.map_or(now, |(first, _)| first);
+        *seen = Some((first, now));
+        now - first
     }
 
     /// Returns the content of a file in the data directory. Creates the file if it is missing.
@@ -257,6 +268,10 @@ impl Metadata for OwnCluster {
 
     fn can_roll_back(&self) -> bool {
         self.metadata.can_roll_back()
+    }
+
+    fn guarded(&self) -> Option<GuardedMetadata> {
+        self.metadata.guarded()
     }
 }
 
@@ -386,6 +401,11 @@ mod tests {
         );
         tokio::time::advance(LEASE * 2).await;
         assert!(register(&copy).await.is_err());
+        assert!(copy.refused.borrow().is_none(), "etcd may have restarted meanwhile");
+        for _ in 0..7 {
+            tokio::time::advance(Duration::from_secs(2)).await;
+            assert!(register(&copy).await.is_err());
+        }
         assert!(copy.refused().await.contains("copy"));
         one.txn(Vec::new(), vec![Op::put("/a", "1")]).await.unwrap();
 

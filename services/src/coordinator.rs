@@ -27,8 +27,14 @@ pub fn main() -> ExitCode {
 async fn serve(settings: CoordinatorSettings, mut signals: Signals) -> Result<(), ExitReason> {
     let cluster = settings.cluster().map_err(StartError::from)?;
     let coordinator = settings.coordinator();
+    let sources = waiting::Sources {
+        etcd: settings.etcd,
+        nodes: settings.nodes,
+        tls: settings.tls,
+        auth: settings.auth,
+    };
     let store = tokio::select! {
-        store = waiting::for_metadata(settings.etcd, cluster, coordinator.metrics_listen, &coordinator.tls) => store?,
+        store = waiting::for_metadata(sources, cluster, coordinator.metrics_listen) => store?,
         () = signals.next() => return Ok(()),
     };
     let coordinator = RunningCoordinator::start(coordinator, store, Arc::new(SystemClock)).await?;

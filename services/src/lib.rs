@@ -4,13 +4,13 @@
 //! A process reads its arguments and settings ([`arguments`], [`settings`]), sets up telemetry, starts its service and
 //! waits for a signal ([`process`]). [`shard_node`], [`router`] and [`coordinator`] contain what is specific to each
 //! process. [`cluster_instance`] prevents a node from joining another cluster of the same name. `claim` prevents two
-//! processes from acting as the same node. [`waiting`] waits for etcd at the start. The services themselves are in
+//! processes from acting as the same node. [`waiting`] finds the first cluster map. The services themselves are in
 //! other crates, and `fulcrum dev` runs the same code in one process.
 //!
 //! This is a separate crate so that no other crate needs an etcd client: neither the services' libraries, nor
 //! `cargo demo`, nor the simulation.
 //!
-//! Processes find each other through etcd. The endpoints of etcd are the only remote addresses in their settings. A
+//! Processes find each other through etcd. Their settings need no other remote address. A
 //! node registers its address and zone in the cluster map, and its presence under a lease. Routers, coordinators and
 //! nodes follow the map. The first process of a new cluster creates an empty map.
 

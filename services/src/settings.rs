@@ -4,7 +4,7 @@ use crate::arguments::{CoordinatorArguments, RouterArguments, ShardNodeArguments
 use fulcrum_common::ClusterId;
 use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
-use fulcrum_common::config::{ConfigError, Validate, invalid, load};
+use fulcrum_common::config::{ConfigError, Validate, invalid, list, load};
 use fulcrum_common::telemetry::TelemetryConfig;
 use fulcrum_common::tls::TlsConfig;
 use fulcrum_coordinator::CoordinatorConfig;
@@ -35,6 +35,9 @@ pub struct ShardNodeSettings {
 pub struct RouterSettings {
     /// The name of the cluster.
     pub cluster_id: String,
+    /// Addresses of shard-nodes, for a start without etcd. If empty, the process uses those of its last run.
+    #[serde(deserialize_with = "list")]
+    pub nodes: Vec<String>,
     /// The router.
     pub router: RouterConfig,
     /// Authentication and authorization.
@@ -55,6 +58,9 @@ pub struct RouterSettings {
 pub struct CoordinatorSettings {
     /// The name of the cluster.
     pub cluster_id: String,
+    /// Addresses of shard-nodes, for a start without etcd. If empty, the process uses those of its last run.
+    #[serde(deserialize_with = "list")]
+    pub nodes: Vec<String>,
     /// The coordinator.
     pub coordinator: CoordinatorConfig,
     /// Authentication and authorization.
@@ -90,6 +96,7 @@ impl Default for RouterSettings {
     fn default() -> Self {
         Self {
             cluster_id: ShardNodeConfig::default().cluster_id,
+            nodes: Vec::new(),
             router: RouterConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
@@ -104,6 +111,7 @@ impl Default for CoordinatorSettings {
     fn default() -> Self {
         Self {
             cluster_id: ShardNodeConfig::default().cluster_id,
+            nodes: Vec::new(),
             coordinator: CoordinatorConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),

@@ -30,8 +30,8 @@ fn telemetry(settings: &ShardNodeSettings) -> TelemetryConfig {
     telemetry
 }
 
-/// Serves until a signal stops the process or the node cannot continue. A node can start while etcd is down. It then
-/// opens its port and reports that it is waiting for the cluster metadata.
+/// Serves until a signal stops the process or the node cannot continue. While etcd is down, a node starts from its last
+/// copy of the metadata. Without a copy, it opens its port and reports that it is not ready.
 async fn serve(settings: ShardNodeSettings, mut signals: Signals) -> Result<(), ExitReason> {
     let shard_node = settings.shard_node();
     let etcd = settings.etcd;

@@ -3,6 +3,9 @@
 //! No client request waits for the metadata store. While the store is unreachable, the node continues with the map and
 //! the configurations that it has. Primary leases are between replicas and do not depend on the store.
 //!
+//! A node that finds no route to the store at its start uses its last copy of the metadata. It compares its disk
+//! version when the store returns, and changes no metadata before that.
+//!
 //! Every call to the metadata store has a deadline. A call that times out has an *unknown* outcome and never counts as
 //! failed.
 
@@ -10,8 +13,8 @@ use crate::event::Event;
 use crate::inbox::Inbox;
 use crate::metrics::{NodeMetrics, PlacementMetrics};
 use crate::placement::Placer;
-use fulcrum_common::auth::Guard;
-use fulcrum_common::metadata::NodeLease;
+use fulcrum_common::auth::{Guard, TokenTable};
+use fulcrum_common::metadata::{GuardedMetadata, NodeLease, Peers};
 use fulcrum_common::routing::{Backends, RoutingTable};
 use fulcrum_common::tls::Dialer;
 use fulcrum_common::{
@@ -19,7 +22,8 @@ use fulcrum_common::{
 };
 use fulcrum_replication::{CasId, CasOutcome};
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, NodeId};
-use futures::StreamExt;
+use futures::future::OptionFuture;
+use futures::{FutureExt, StreamExt};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +36,8 @@ use tokio_util::task::AbortOnDropHandle;
 const CALLS: usize = 1024;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Pause after a call that the store could not take.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A call to the metadata store.
 #[derive(Debug)]
@@ -48,9 +54,6 @@ pub(crate) enum Call {
     ReadConfiguration { group: GroupId },
     /// The result arrives as [`Event::LeaseGone`] if the node has no lease. Otherwise no event follows.
     ReadLease { group: GroupId, node: NodeId },
-    /// Writes this node's disk version to the metadata store. No event follows. A failed write is not retried, because
-    /// the next version replaces it.
-    RecordDiskVersion { version: u64 },
 }
 
 /// Dependencies of the placement task, other than the connection to the metadata store.
@@ -83,13 +86,14 @@ pub(crate) struct Followers {
 
 /// The connection to the metadata store. Its tasks end when it is dropped.
 pub(crate) struct Cluster {
-    /// `None` until the store is open.
+    /// `None` until the store is open and the event loop has received the recorded disk version.
     pub(crate) store: watch::Receiver<Option<ClusterStore>>,
     calls: mpsc::Sender<Call>,
+    disk_version: watch::Sender<u64>,
     inbox: Arc<Inbox>,
     leaving: CancellationToken,
     left: CancellationToken,
-    _tasks: [AbortOnDropHandle<()>; 5],
+    _tasks: [AbortOnDropHandle<()>; 7],
 }
 
 impl Cluster {
@@ -106,14 +110,31 @@ impl Cluster {
         let (opened, store) = watch::channel(None);
         let (calls, waiting) = mpsc::channel(CALLS);
         let (leaving, left) = (CancellationToken::new(), CancellationToken::new());
-        let (node, deadline) = (membership.node, membership.deadline);
+        let deadline = membership.deadline;
+        let (disk_version, disk_versions) = watch::channel(0);
+        let recorder = record_disk_versions(store.clone(), membership.node, deadline, disk_versions, metrics.clone());
         let caller = Caller {
-            node,
             store: store.clone(),
             deadline,
             inbox: inbox.clone(),
             metrics,
         };
+        let peers = Peers {
+            dialer: placing.dialer.clone(),
+            secret: followers.guard.to_show(),
+            seeds: Vec::new(),
+        };
+        let exchange = metadata.guarded().map(|guarded| guarded.follow_peers(peers, |_| {}));
+        let opener = Opener {
+            metadata: metadata.clone(),
+            cluster: cluster.clone(),
+            node: membership.node,
+            address: membership.info.address.clone(),
+            deadline,
+            inbox: inbox.clone(),
+        };
+        let (may_start, starts) = watch::channel(false);
+        let followed = ClusterStore::new(metadata, cluster);
         let (registered, lease) = watch::channel(None);
         let placer = Placer {
             node: membership.node,
@@ -131,13 +152,16 @@ impl Cluster {
         let tasks = [
             tokio::spawn(placer.run()),
             tokio::spawn(registration),
-            tokio::spawn(open(metadata, cluster, deadline, opened)),
-            tokio::spawn(follow(store.clone(), node, deadline, inbox.clone(), followers)),
+            tokio::spawn(opener.run(opened, may_start)),
+            tokio::spawn(follow(followed, starts, inbox.clone(), followers)),
+            tokio::spawn(recorder),
+            tokio::spawn(OptionFuture::from(exchange).map(drop)),
             tokio::spawn(caller.run(waiting)),
         ];
         Self {
             store,
             calls,
+            disk_version,
             inbox,
             leaving,
             left,
@@ -157,11 +181,15 @@ impl Cluster {
                     };
                     self.inbox.event(event);
                 }
-                // Dropping these calls is safe: the replication core retries its reads, and the next disk version
-                // supersedes this one.
-                Call::ReadConfiguration { .. } | Call::ReadLease { .. } | Call::RecordDiskVersion { .. } => {}
+                // Dropping these calls is safe, because the replication core retries its reads.
+                Call::ReadConfiguration { .. } | Call::ReadLease { .. } => {}
             }
         }
+    }
+
+    /// Writes this node's disk version to the metadata store in the background.
+    pub(crate) fn record_disk_version(&self, version: u64) {
+        self.disk_version.send_replace(version);
     }
 
     /// Revokes the node's lease in the metadata store. Waits at most `within` for the revocation.
@@ -183,24 +211,52 @@ async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, Stor
     }
 }
 
-/// Retries until the metadata store is open.
-async fn open(
+/// Opens the metadata store, and decides when the node may start its replicas.
+struct Opener {
     metadata: Arc<dyn Metadata>,
     cluster: ClusterId,
+    node: NodeId,
+    address: String,
     deadline: Duration,
-    opened: watch::Sender<Option<ClusterStore>>,
-) {
-    let mut pause = FIRST_PAUSE;
-    loop {
-        match within(deadline, ClusterStore::open(metadata.clone(), cluster.clone())).await {
-            Ok(store) => {
-                opened.send_replace(Some(store));
-                return;
+    inbox: Arc<Inbox>,
+}
+
+impl Opener {
+    /// Retries until the store is open. Before the first map, the event loop learns either the recorded disk version or
+    /// that it is unknown.
+    async fn run(self, opened: watch::Sender<Option<ClusterStore>>, may_start: watch::Sender<bool>) {
+        let mut pause = FIRST_PAUSE;
+        let (store, recorded) = loop {
+            match self.open().await {
+                Ok(open) => break open,
+                Err(error) => tracing::warn!(%error, "cannot open the metadata store; retrying"),
             }
-            Err(error) => tracing::warn!(%error, "cannot open the metadata store; retrying"),
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+            if !*may_start.borrow() && self.may_start_from_copy() {
+                tracing::warn!("starting from the last copy of the metadata; restarted voters wait for each other");
+                self.inbox.event(Event::DiskVersionUnknown);
+                may_start.send_replace(true);
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+        };
+        self.inbox.event(Event::DiskVersion { recorded });
+        opened.send_replace(Some(store));
+        may_start.send_replace(true);
+    }
+
+    async fn open(&self) -> Result<(ClusterStore, u64), StoreError> {
+        let opening = ClusterStore::open(self.metadata.clone(), self.cluster.clone());
+        let store = within(self.deadline, opening).await?;
+        let recorded = within(self.deadline, store.disk_version(self.node)).await?;
+        Ok((store, recorded))
+    }
+
+    /// Whether the store is unreachable, and the copy lists this process's address for the node. A process with another
+    /// address would receive no messages. It may also be a second process on a copy of the data directory.
+    fn may_start_from_copy(&self) -> bool {
+        let offline = self.metadata.guarded().filter(GuardedMetadata::is_offline);
+        let map = offline.and_then(|guarded| guarded.known_nodes());
+        map.is_some_and(|map| map.address(self.node) == Some(&self.address))
     }
 }
 
@@ -264,40 +320,40 @@ async fn stay_registered(
     }
 }
 
-/// Reads the disk version that the store has for this node. Retries until the store answers.
-async fn recorded_disk_version(store: &ClusterStore, node: NodeId, deadline: Duration) -> u64 {
-    let mut pause = FIRST_PAUSE;
-    loop {
-        match within(deadline, store.disk_version(node)).await {
-            Ok(recorded) => return recorded,
-            Err(error) => {
-                tracing::warn!(%node, %error, "cannot read the disk version; retrying; no replica starts without it")
-            }
-        }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
-    }
-}
-
-/// Forwards updates of the cluster map, configurations and tokens from the metadata store. Before any update, sends the
-/// event loop the disk version that the store has recorded. The node must compare that version with the one on its disk
-/// before it starts any replica.
-async fn follow(
+/// Writes the newest disk version to the store, and retries until the store has it.
+async fn record_disk_versions(
     mut store: watch::Receiver<Option<ClusterStore>>,
     node: NodeId,
     deadline: Duration,
-    inbox: Arc<Inbox>,
-    followers: Followers,
+    mut versions: watch::Receiver<u64>,
+    metrics: Arc<NodeMetrics>,
 ) {
     let Some(store) = when_open(&mut store).await else {
         return;
     };
-    let recorded = recorded_disk_version(&store, node, deadline).await;
-    inbox.event(Event::DiskVersion { recorded });
+    while versions.changed().await.is_ok() {
+        let version = *versions.borrow_and_update();
+        let result = within(deadline, store.record_disk_version(node, version)).await;
+        metrics.metadata_call("record_disk_version", outcome_of(&result));
+        if let Err(error) = result {
+            tracing::debug!(version, %error, "cannot record the disk version; retrying");
+            tokio::time::sleep(RETRY_PAUSE).await;
+            versions.mark_changed();
+        }
+    }
+}
+
+/// Forwards updates of the cluster map, configurations and tokens, from the moment at which the node may start.
+async fn follow(store: ClusterStore, mut may_start: watch::Receiver<bool>, inbox: Arc<Inbox>, followers: Followers) {
+    if may_start.wait_for(|may| *may).await.is_err() {
+        return;
+    }
     let mut changes = store.watch();
     while let Some(change) = changes.next().await {
         match change {
             ClusterEvent::Map(newer) => {
+                // A cluster without tokens has no table. This call has no effect after the first table.
+                followers.guard.learn(&TokenTable::default());
                 followers.map.send_replace(newer.clone());
                 followers.table.set_map(newer.clone());
                 inbox.event(Event::Map(newer));
@@ -316,7 +372,6 @@ async fn follow(
 
 /// Runs each call in its own task.
 struct Caller {
-    node: NodeId,
     store: watch::Receiver<Option<ClusterStore>>,
     deadline: Duration,
     inbox: Arc<Inbox>,
@@ -340,18 +395,19 @@ impl Caller {
     /// Returns a future that makes the call and reports its outcome to the event loop.
     fn make(&self, call: Call) -> impl Future<Output = ()> + use<> {
         let Self {
-            node,
             store,
             deadline,
             inbox,
             metrics,
         } = self;
-        let (mut store, deadline, inbox, metrics) = (store.clone(), *deadline, inbox.clone(), metrics.clone());
-        let this_node = *node;
+        let (store, deadline, inbox, metrics) = (store.borrow().clone(), *deadline, inbox.clone(), metrics.clone());
         async move {
+            // Never let a call wait for the store. Its replica may turn out to be on an older copy of the disk.
             let store = async {
-                let gone = || StoreError::Unavailable("the node is stopping".to_owned());
-                when_open(&mut store).await.ok_or_else(gone)
+                if store.is_none() {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                store.ok_or_else(|| StoreError::Unavailable("the store is not open yet".to_owned()))
             };
             match call {
                 Call::CompareAndSwap {
@@ -376,14 +432,6 @@ impl Caller {
                     // An error does not prove that the lease has expired.
                     if let Ok(false) = result {
                         inbox.event(Event::LeaseGone { group, node });
-                    }
-                }
-                Call::RecordDiskVersion { version } => {
-                    let write = async { store.await?.record_disk_version(this_node, version).await };
-                    let result = within(deadline, write).await;
-                    metrics.metadata_call("record_disk_version", outcome_of(&result));
-                    if let Err(error) = result {
-                        tracing::debug!(version, %error, "cannot record the disk version; will try with the next one");
                     }
                 }
                 Call::ReadConfiguration { group } => {

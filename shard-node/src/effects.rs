@@ -156,7 +156,7 @@ impl Effects {
             } => self.group_caller.call(call, to, operation, deadline),
             Output::ReadConfiguration { group } => self.cluster.call(Call::ReadConfiguration { group }),
             Output::ReadLease { group, node } => self.cluster.call(Call::ReadLease { group, node }),
-            Output::RecordDiskVersion { version } => self.cluster.call(Call::RecordDiskVersion { version }),
+            Output::RecordDiskVersion { version } => self.cluster.record_disk_version(version),
             Output::Observed(observation) => {
                 self.failovers.observe(now, &observation);
                 self.observe(&observation);

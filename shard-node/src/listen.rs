@@ -5,7 +5,9 @@ use crate::transport::PeerService;
 use fulcrum_common::auth::{AuthenticationCheck, Guard};
 use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health};
+use fulcrum_common::metadata::MetadataPeerService;
 use fulcrum_common::tls::{Acceptor, OnlyServices, connections};
+use fulcrum_common::wire::internal::metadata_peer_server::MetadataPeerServer;
 use fulcrum_common::wire::internal::peer_server::PeerServer;
 use fulcrum_common::wire::internal::shard_server::ShardServer;
 use fulcrum_common::wire::v1::kv_server::KvServer;
@@ -46,6 +48,7 @@ pub(crate) async fn serve(
         context: context.clone(),
     })
     .max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let (health, health_service) = Health::serving(SERVICES).await;
@@ -57,9 +60,15 @@ pub(crate) async fn serve(
         ))
         .add_service(InterceptedService::new(
             AuthenticationCheck::for_services(&guard, peers),
-            role,
+            role.clone(),
         ))
         .add_service(health_service);
+    if let Some(metadata) = metadata {
+        let closing = closing.clone();
+        let shared = MetadataPeerServer::new(MetadataPeerService { metadata, closing });
+        let shared = AuthenticationCheck::for_services(&guard, shared.max_decoding_message_size(MAX_MESSAGE_BYTES));
+        services = services.add_service(InterceptedService::new(shared, role));
+    }
     match listener::reflection(SERVICES) {
         Ok((reflection, older)) => services = services.add_service(reflection).add_service(older),
         Err(error) => tracing::warn!(%error, "cannot start gRPC reflection; serving without it"),

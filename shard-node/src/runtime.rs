@@ -19,7 +19,7 @@ use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transp
 use fulcrum_common::auth::{Guard, Internal};
 use fulcrum_common::entropy::random_u64;
 use fulcrum_common::listener::ConnectionLimits;
-use fulcrum_common::metadata::register_rollback;
+use fulcrum_common::metadata::register_metrics;
 use fulcrum_common::metrics_server::{MetricsServer, Readiness};
 use fulcrum_common::routing::{Backends, GroupClient, RoutingTable, StreamedGroupClient};
 use fulcrum_common::sockets::ReservedPort;
@@ -325,7 +325,8 @@ async fn start(
         dialer: dialer.clone(),
         metrics: PlacementMetrics::new(metrics.served())?,
     };
-    register_rollback(metadata.clone(), metrics.served())?;
+    register_metrics(metadata.clone(), metrics.served())?;
+    let guarded = metadata.guarded();
     let cluster = Cluster::start(
         metadata,
         cluster_id,
@@ -368,6 +369,7 @@ async fn start(
     let context = ServiceContext {
         inbox: inbox.clone(),
         map: map.clone(),
+        metadata: guarded,
         scales,
         clock: clock.clone(),
         default_deadline: config.times.default_deadline,

@@ -1,8 +1,9 @@
 //! Regression seeds, which once found bugs, must pass.
 
 use fulcrum_tests::planted::PlantedBug;
-use fulcrum_tests::sim::plan::PlanOptions;
-use fulcrum_tests::sim::run::{REGRESSIONS, run, seeds_of};
+use fulcrum_tests::sim::plan::{Plan, PlanOptions};
+use fulcrum_tests::sim::run::{REGRESSIONS, run, run_plan, seeds_of};
+use fulcrum_tests::sim::without_store::{MAP_FROM_PEER, STARTED_FROM_COPY, StoreLoss};
 use fulcrum_types::Mode;
 
 /// Runs the regression seeds for these plan options. Returns the number of seeds.
@@ -38,6 +39,26 @@ fn transaction_seeds_that_found_bugs_pass() {
         ..PlanOptions::default()
     };
     assert!(kept_seeds_pass(choice) > 0);
+}
+
+#[test]
+fn a_node_without_the_metadata_store_needs_the_other_processes() {
+    let choice = PlanOptions {
+        mode: Some(Mode::Raft),
+        profile: "metadata".parse().unwrap(),
+        ..PlanOptions::default()
+    };
+    let report = |store_loss| {
+        let plan = Plan::of(9, choice);
+        run_plan(Plan { store_loss, ..plan }, PlantedBug::default(), false)
+    };
+    let aided = report(StoreLoss::OneNode);
+    assert_eq!(aided.failure, None);
+    for event in [MAP_FROM_PEER, STARTED_FROM_COPY] {
+        assert!(aided.record.reached.contains_key(event), "{event}");
+    }
+    let failure = report(StoreLoss::OneNodeUnaided).failure;
+    assert!(failure.is_some_and(|failure| failure.property.starts_with("progress")));
 }
 
 /// Regression test. A learner decided on a forced start while it had an old configuration, and executed the forced

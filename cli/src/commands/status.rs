@@ -7,7 +7,7 @@ use crate::context::{CommandResult, Context, print};
 use crate::exit::{CliError, Exit};
 use crate::render::{Align, Paint, Table, bytes, count, latency, number_of, percent};
 use fulcrum_client::{ClusterStatus, GroupStatus, NodeStatus, PlacementStatus, ReplicaStatus};
-use fulcrum_types::{DataSize, GroupId, NodeId, Role};
+use fulcrum_types::{DataSize, GroupId, MapVersion, NodeId, Role};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ fn nodes(status: &ClusterStatus, paint: Paint) -> String {
         ("state", Align::Left),
     ]);
     for node in &status.nodes {
-        let state = node_state(node, status.placement.is_some(), paint);
+        let state = node_state(node, status, paint);
         let zone = if node.zone.is_empty() { "-" } else { &node.zone };
         let counts = [node.primaries, node.replicas].map(|count| match node.unreachable {
             None => count.to_string(),
@@ -134,12 +134,23 @@ fn by_keyspace(status: &ClusterStatus) -> BTreeMap<&str, (usize, DataSize)> {
     keyspaces
 }
 
-fn node_state(node: &NodeStatus, leases_known: bool, paint: Paint) -> String {
-    match &node.unreachable {
-        Some(why) => paint.red(&format!("unreachable: {why}")),
-        None if node.draining => paint.yellow("up, draining"),
-        None if leases_known && !node.leased => paint.yellow("up, no lease in the metadata store"),
-        None => paint.green("up"),
+fn node_state(node: &NodeStatus, status: &ClusterStatus, paint: Paint) -> String {
+    if let Some(why) = &node.unreachable {
+        return paint.red(&format!("unreachable: {why}"));
+    }
+    let has_no_lease = status.placement.is_some() && !node.leased;
+    let remarks = [
+        node.draining.then(|| "draining".to_owned()),
+        node.metadata_problem.clone(),
+        has_no_lease.then(|| "no lease in the metadata store".to_owned()),
+        (node.map_version < status.map_version).then(|| match node.map_version {
+            MapVersion::ZERO => "no cluster map".to_owned(),
+            version => format!("old cluster map {version}"),
+        }),
+    ];
+    match remarks.into_iter().flatten().collect::<Vec<_>>().join(", ").as_str() {
+        "" => paint.green("up"),
+        remarks => paint.yellow(&format!("up, {remarks}")),
     }
 }
 
@@ -292,6 +303,8 @@ fn as_json(status: &ClusterStatus) -> Value {
             "data": data_json(on_node(status, node.id)),
             "disk": node.disk.map(|disk| json!({"free_bytes": disk.free, "size_bytes": disk.size})),
             "leased": node.leased,
+            "map_version": node.map_version.0,
+            "metadata_problem": node.metadata_problem,
             "draining": node.draining,
         })).collect::<Vec<_>>(),
         "keyspaces": by_keyspace(status).into_iter().map(|(name, (groups, data))| json!({
@@ -395,6 +408,8 @@ mod tests {
             primaries: 1,
             replicas: 2,
             leased: unreachable.is_none(),
+            map_version: MapVersion(5),
+            metadata_problem: None,
             draining: false,
             failover_pauses: None,
             disk: unreachable.is_none().then_some(DiskSpace {
@@ -441,6 +456,15 @@ mod tests {
             }),
             metadata_rollback: None,
         }
+    }
+
+    #[test]
+    fn a_node_without_etcd_or_with_an_old_map_is_marked() {
+        let mut status = sample();
+        status.nodes[0].metadata_problem = Some("no connection to etcd".to_owned());
+        status.nodes[0].map_version = MapVersion(4);
+        let state = node_state(&status.nodes[0], &status, Paint::plain());
+        assert_eq!(state, "up, no connection to etcd, old cluster map m4");
     }
 
     #[test]

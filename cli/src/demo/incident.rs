@@ -250,6 +250,8 @@ mod tests {
             primaries: 0,
             replicas: 0,
             leased: true,
+            map_version: MapVersion(1),
+            metadata_problem: None,
             draining: false,
             failover_pauses: None,
             disk: None,

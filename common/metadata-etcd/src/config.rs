@@ -1,7 +1,7 @@
 //! Connection settings for etcd: the section `[etcd]` of a service's configuration.
 
-use fulcrum_common::config::{ConfigError, Validate, duration, invalid};
-use serde::{Deserialize, Deserializer, Serialize};
+use fulcrum_common::config::{ConfigError, Validate, duration, invalid, list};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -154,24 +154,6 @@ impl Validate for EtcdConfig {
             None => Ok(()),
         }
     }
-}
-
-/// Accepts a list, as in configuration files, or a comma-separated string, as in environment variables and flags.
-fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Written {
-        List(Vec<String>),
-        Text(String),
-    }
-    Ok(match Written::deserialize(deserializer)? {
-        Written::List(list) => list,
-        Written::Text(text) => text
-            .split(',')
-            .map(|one| one.trim().to_owned())
-            .filter(|one| !one.is_empty())
-            .collect(),
-    })
 }
 
 #[cfg(test)]

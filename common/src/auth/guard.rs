@@ -296,7 +296,11 @@ impl Guard {
     fn refuse(&self, reason: Reason, id: Option<&str>, shown: &Shown<'_>) -> RequestError {
         let id = id.filter(|id| [ROOT, INTERNAL].contains(id) || text::id_of(id).is_some());
         self.rejections.note(reason, id, shown.peer, shown.path);
-        RequestError::Unauthenticated
+        match reason {
+            // The token may be valid, so the client must retry.
+            Reason::NoTokensKnown => RequestError::NotReady,
+            _ => RequestError::Unauthenticated,
+        }
     }
 }
 

@@ -149,8 +149,9 @@ impl World {
 async fn all_authentication_failures_return_the_same_error() {
     let world = World::new(true);
     let app = world.bearer();
-    assert!(
-        world.reported(Some(&app)).await.is_some(),
+    assert_eq!(
+        world.reported(Some(&app)).await.map(|(code, _)| code),
+        Some(Code::Unavailable),
         "no token is accepted before the first table arrives"
     );
     assert_eq!(world.refused("no_tokens_known"), 1);

@@ -17,23 +17,17 @@
 use super::format::{decode_configuration, encode_configuration};
 use super::stored_map::{MapKeys, MapReader, changes, put_head, put_part};
 use super::tokens::tokens_from;
-use super::{
-    Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
-};
+use super::{Compare, GuardedMetadata, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome};
 use crate::auth::{NotAToken, TokenTable};
 use crate::keyspace::KeyspaceOptions;
 use crate::map::{ClusterId, ClusterMap, MapError, NodeInfo};
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, GroupConfiguration, GroupId, KeyspaceId, MapVersion, NodeId};
-use futures::StreamExt;
-use futures::stream::BoxStream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 
 /// How long a starting process waits for the cluster map.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,9 +38,6 @@ const START_RETRY: Duration = Duration::from_millis(200);
 const MAP_ATTEMPTS: u32 = 16;
 /// Maximum number of map parts in one transaction. A keyspace's part has up to 20 KiB, a transaction up to 1.5 MiB.
 const PARTS_IN_A_TRANSACTION: usize = 64;
-const EVENTS_BUFFERED: usize = 256;
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 type CreatedKeyspace = Result<(KeyspaceId, Arc<ClusterMap>), StoreError>;
 
@@ -156,18 +147,24 @@ pub struct ClusterStore {
 }
 
 impl ClusterStore {
-    /// Opens the metadata of a cluster. Creates an empty map if the cluster does not exist yet.
-    pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
+    /// Creates the access to an existing cluster, without a call to the store.
+    #[must_use]
+    pub fn new(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Self {
         let prefix = format!("/fulcrum/{cluster_id}/");
         let map_keys = MapKeys::new(&prefix);
         let last_read = Arc::new(Mutex::new(MapReader::new(map_keys.clone(), cluster_id.clone())));
-        let store = Self {
+        Self {
             metadata,
             cluster_id,
             prefix,
             map_keys,
             last_read,
-        };
+        }
+    }
+
+    /// Opens the metadata of a cluster. Creates an empty map if the cluster does not exist yet.
+    pub async fn open(metadata: Arc<dyn Metadata>, cluster_id: ClusterId) -> Result<Self, StoreError> {
+        let store = Self::new(metadata, cluster_id);
         let empty = put_head(&store.map_keys, &ClusterMap::new(store.cluster_id.clone()))?;
         let absent = store.map_unchanged(MapVersion::ZERO);
         // Create the map if it is absent. The read below verifies that it exists, whatever the outcome.
@@ -202,12 +199,20 @@ impl ClusterStore {
         self.read_map(|reader| reader.map().map(Arc::new)).await
     }
 
-    /// Returns the cluster map for a process that starts. Tries again for up to 10 s if the store is unavailable, for
-    /// example because `fulcrum metadata repair` is running.
-    pub async fn load_map_at_start(&self) -> Result<Arc<ClusterMap>, StoreError> {
+    /// Returns the cluster map and the tokens for a process that starts. Takes them from the process's copy of the
+    /// metadata if it has no route to the store. Otherwise tries again for up to 10 s while the store is unavailable,
+    /// for example because `fulcrum metadata repair` is running.
+    pub async fn load_at_start(&self) -> Result<(Arc<ClusterMap>, Arc<TokenTable>), StoreError> {
         let give_up = Instant::now() + START_TIMEOUT;
         loop {
-            match self.load_map().await {
+            if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::is_offline) {
+                let copy = guarded.copy();
+                let map = self.read_listed(&copy, MapReader::map)?;
+                let tokens = copy.entries.iter().find(|found| found.key == self.tokens_key());
+                let tokens = tokens.map(tokens_from).transpose()?.unwrap_or_default();
+                return Ok((Arc::new(map), Arc::new(tokens)));
+            }
+            match async { Ok((self.load_map().await?, self.tokens().await?)) }.await {
                 Err(StoreError::Unavailable(_) | StoreError::Unknown(_)) if Instant::now() < give_up => {
                     tokio::time::sleep(START_RETRY).await;
                 }
@@ -516,27 +521,6 @@ impl ClusterStore {
             .map_or(CasResult::Dropped, CasResult::Lost))
     }
 
-    /// Reports the current metadata, then every change.
-    ///
-    /// After an interruption or compaction, the watcher lists all keys again and reports only newer values. The
-    /// exception is the token table, which it reports after every listing, because a restored store can hold an older
-    /// table. If a value changes several times in a short time, the watcher may report only the last change.
-    ///
-    /// Logs and skips values that cannot be read, except tokens ([`ClusterEvent::TokensUnreadable`]). Must be called
-    /// within a Tokio runtime. The watch runs until the stream is dropped.
-    #[must_use]
-    pub fn watch(&self) -> BoxStream<'static, ClusterEvent> {
-        let (sender, receiver) = mpsc::channel(EVENTS_BUFFERED);
-        let mut watcher = Watcher {
-            map: MapReader::new(self.map_keys.clone(), self.cluster_id.clone()),
-            store: self.clone(),
-            reported: BTreeMap::new(),
-            sender,
-        };
-        tokio::spawn(async move { watcher.run().await });
-        ReceiverStream::new(receiver).boxed()
-    }
-
     pub(super) fn group_of_key(&self, key: &str) -> Option<GroupId> {
         let rest = key.strip_prefix(&self.prefix)?.strip_prefix("groups/")?;
         rest.strip_suffix("/configuration")?.parse().ok().map(GroupId)
@@ -559,141 +543,4 @@ fn disk_version_from(found: &KeyValue) -> Result<u64, StoreError> {
 
 pub(super) fn configuration_from(found: &KeyValue) -> Result<GroupConfiguration, StoreError> {
     decode_configuration(&found.key, &found.value, ConfigVersion(found.mod_revision.0))
-}
-
-/// Background task of [`ClusterStore::watch`].
-struct Watcher {
-    store: ClusterStore,
-    map: MapReader,
-    reported: BTreeMap<String, Revision>,
-    sender: mpsc::Sender<ClusterEvent>,
-}
-
-/// The receiver of the events was dropped.
-struct ReceiverDropped;
-
-impl Watcher {
-    async fn run(&mut self) {
-        let mut pause = FIRST_PAUSE;
-        while !self.sender.is_closed() {
-            let error = match self.list_and_follow(&mut pause).await {
-                Err(ReceiverDropped) => return,
-                Ok(error) => error,
-            };
-            tracing::debug!(%error, "the watch of the cluster's metadata was interrupted; retrying");
-            tokio::select! {
-                () = self.sender.closed() => return,
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(LONGEST_PAUSE),
-            }
-        }
-    }
-
-    /// Lists all keys and follows their changes. Returns the reason when the watch is interrupted.
-    async fn list_and_follow(&mut self, pause: &mut Duration) -> Result<String, ReceiverDropped> {
-        let prefix = self.store.prefix.clone();
-        let asked = Some(Instant::now());
-        let listing = match self.store.metadata.list(&prefix).await {
-            Ok(listing) => listing,
-            Err(error) => return Ok(error.to_string()),
-        };
-        let is_there = |key: &String| listing.entries.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
-        let (map_key, tokens_key) = (self.store.map_keys.head().to_owned(), self.store.tokens_key());
-        // Detect a vanished token table. Either an operator deleted its key, or the store was restored to a state
-        // before the first token. All previously reported tokens are then invalid. If the map is missing too, the store
-        // has lost all its data, so keep the tokens until a listing contains a map again.
-        let has_map = is_there(&map_key);
-        let removed = self.reported.contains_key(&tokens_key) && !is_there(&tokens_key) && has_map;
-        self.reported
-            .retain(|key, _| is_there(key) || (*key == tokens_key && !has_map));
-        if removed {
-            let table = Arc::new(TokenTable {
-                revision: listing.revision,
-                ..TokenTable::default()
-            });
-            let sent = self.sender.send(ClusterEvent::Tokens { table, asked }).await;
-            sent.map_err(|_| ReceiverDropped)?;
-        }
-        // Load all parts of the map first, because `report` assembles the map when it sees the head key. Report the map
-        // before the configurations, because receivers need the map to use a configuration.
-        self.map.replace(&listing.entries);
-        let (maps, others): (Vec<_>, Vec<_>) = listing.entries.into_iter().partition(|kv| kv.key == map_key);
-        for found in maps.iter().chain(&others) {
-            self.report(found, asked).await?;
-        }
-        let mut changes = match self.store.metadata.watch(&prefix, listing.revision.next()).await {
-            Ok(changes) => changes,
-            Err(error) => return Ok(error.to_string()),
-        };
-        // Check that the store was not restored from a snapshot since the listing. A restored store has a lower
-        // revision than the listing, so the watch would report nothing until the store reached the listing's revision
-        // again.
-        match self.store.metadata.list(&tokens_key).await {
-            Ok(now) if now.revision < listing.revision => {
-                return Ok("the metadata store was restored to an earlier state".to_owned());
-            }
-            Ok(_) => {}
-            Err(error) => return Ok(error.to_string()),
-        }
-        loop {
-            let change = tokio::select! {
-                () = self.sender.closed() => return Err(ReceiverDropped),
-                change = changes.next() => change,
-            };
-            match change {
-                Some(Ok(WatchEvent::Put(found))) => {
-                    self.map.put(&found);
-                    self.report(&found, None).await?;
-                }
-                Some(Ok(WatchEvent::Delete { key, .. })) if key == self.store.tokens_key() => {
-                    *pause = FIRST_PAUSE;
-                    return Ok("the metadata key that stores the tokens was deleted".to_owned());
-                }
-                Some(Ok(WatchEvent::Delete { key, .. })) => {
-                    self.map.delete(&key);
-                    self.reported.remove(&key);
-                }
-                Some(Err(error @ WatchError::Compacted { .. })) => {
-                    *pause = FIRST_PAUSE;
-                    return Ok(error.to_string());
-                }
-                Some(Err(error)) => return Ok(error.to_string()),
-                None => return Ok("the watch ended".to_owned()),
-            }
-            *pause = FIRST_PAUSE;
-        }
-    }
-
-    /// Reports a value unless it was reported before. `asked` is the time of the request if the value comes from a
-    /// listing, and `None` if it comes from a watch.
-    async fn report(&mut self, found: &KeyValue, asked: Option<Instant>) -> Result<(), ReceiverDropped> {
-        let reported = self.reported.get(&found.key);
-        let is_old = reported.is_some_and(|reported| *reported >= found.mod_revision);
-        let is_of_tokens = found.key == self.store.tokens_key();
-        if is_old && !(is_of_tokens && asked.is_some()) {
-            return Ok(());
-        }
-        let event = if found.key == self.store.map_keys.head() {
-            self.map.map().map(|map| ClusterEvent::Map(Arc::new(map)))
-        } else if let Some(group) = self.store.group_of_key(&found.key) {
-            configuration_from(found).map(|config| ClusterEvent::Configuration(group, config))
-        } else if is_of_tokens {
-            let tokens = tokens_from(found).map(Arc::new);
-            let event = tokens.map(|table| ClusterEvent::Tokens { table, asked });
-            Ok(event.unwrap_or_else(|error| ClusterEvent::TokensUnreadable {
-                error,
-                revision: found.mod_revision,
-                asked,
-            }))
-        } else {
-            return Ok(());
-        };
-        self.reported.insert(found.key.clone(), found.mod_revision);
-        match event {
-            Ok(event) => self.sender.send(event).await.map_err(|_| ReceiverDropped),
-            Err(error) => {
-                tracing::error!(%error, "cannot decode a value in the metadata store; ignoring this change");
-                Ok(())
-            }
-        }
-    }
 }

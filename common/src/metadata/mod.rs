@@ -26,6 +26,7 @@ pub mod conformance;
 mod embedded;
 mod format;
 mod losses;
+mod peers;
 mod placing;
 mod rollback;
 mod scaling;
@@ -37,11 +38,13 @@ mod stored_scaling;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod watcher;
 
 pub use cluster_store::{CasResult, ClusterEvent, ClusterStore, NodeLease, StoreError};
 pub use embedded::EmbeddedMetadata;
+pub use peers::{MetadataPeerService, Peers};
 pub use placing::{Leader, PlacementView, Replacement};
-pub use rollback::{GuardedMetadata, Repair, register_rollback};
+pub use rollback::{GuardedMetadata, Repair, register_metrics};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -316,6 +319,12 @@ pub trait Metadata: Send + Sync + 'static {
     /// has forgotten the keyspaces and groups created since that state, so it could reuse their ids.
     fn can_roll_back(&self) -> bool {
         false
+    }
+
+    /// Returns the process's copy of the metadata and its routes to the store. `None` for an embedded store, which no
+    /// process can lose.
+    fn guarded(&self) -> Option<GuardedMetadata> {
+        None
     }
 
     /// Repairs a store that was restored from an older state, by writing the newest known state back. `force` skips the

@@ -18,6 +18,9 @@ const IN_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request is retried while the replicas of a `leaderless` group report `NoQuorum`. It lets replicas that
 /// have just started find each other.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+/// After this time, a request that meets `NotReady` or `WrongGroup` also asks the other replicas. The node may lack the
+/// cluster map, and the group may have a new primary that the metadata store cannot report.
+const ASK_OTHERS_AFTER: Duration = Duration::from_millis(100);
 /// Shortest pause while a slot is moving.
 const MOVE_PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Longest pause while a slot is moving. A seal normally lasts less than 50 ms, so longer pauses would add to it.
@@ -314,6 +317,18 @@ impl Attempts {
             self.last = Some(Box::new(error));
             self.count += 1;
             return Next::Send(node);
+        }
+        let may_lack_map = |error: &_| matches!(error, RequestError::NotReady | RequestError::WrongGroup { .. });
+        if may_lack_map(&error) && spent >= ASK_OTHERS_AFTER {
+            self.last = Some(Box::new(error));
+            return self.another(view, node);
+        }
+        if let RequestError::NotPrimary { hint: Some(primary) } = error
+            && self.unable.contains(&primary)
+            && self.last.as_deref().is_some_and(may_lack_map)
+        {
+            // That node is still the primary, so its error stays the cause.
+            return self.pause();
         }
         if self.waits_for_move(view, &error) {
             return self.pause_for_move(error, spent);

@@ -13,6 +13,9 @@ tests:
       # In this cluster, no group changes its configuration, so the node only renews its lease.
       - series: fulcrum_shard_node_metadata_calls_total{cluster="quiet",instance="n1",operation="renew_lease",outcome="unknown"}
         values: "0x4 0+4x30"
+      # In this cluster, a shard-node relays the calls of a router.
+      - series: fulcrum_metadata_disconnected{cluster="relayed",instance="r1"}
+        values: "0x4 1x30"
       - series: fulcrum_shard_node_metadata_calls_total{cluster="well",instance="n1",operation="compare_and_swap",outcome="answered"}
         values: "0+1x34"
     alert_rule_test:
@@ -22,11 +25,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, cluster: lost }
             exp_annotations:
-              summary: "lost cannot reach its metadata store: it serves requests, but only raft and paxos groups can fail over"
+              summary: "processes of lost cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
+              runbook_url: docs/runbooks/metadata-unreachable.md
+          - exp_labels: { severity: page, cluster: relayed }
+            exp_annotations:
+              summary: "processes of relayed cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
               runbook_url: docs/runbooks/metadata-unreachable.md
           - exp_labels: { severity: page, cluster: quiet }
             exp_annotations:
-              summary: "quiet cannot reach its metadata store: it serves requests, but only raft and paxos groups can fail over"
+              summary: "processes of quiet cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
               runbook_url: docs/runbooks/metadata-unreachable.md
 
   - name: a metadata store that was restored from an older state, and that is repaired
@@ -65,11 +72,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, cluster: leaderless }
             exp_annotations:
-              summary: "leaderless cannot reach its metadata store: it serves requests, but only raft and paxos groups can fail over"
+              summary: "processes of leaderless cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
               runbook_url: docs/runbooks/metadata-unreachable.md
           - exp_labels: { severity: page, cluster: gone }
             exp_annotations:
-              summary: "gone cannot reach its metadata store: it serves requests, but only raft and paxos groups can fail over"
+              summary: "processes of gone cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
               runbook_url: docs/runbooks/metadata-unreachable.md
 
   - name: a transaction that stays in doubt, and one that is resolved by its participants

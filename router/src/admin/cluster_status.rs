@@ -59,6 +59,8 @@ fn node_line(
             node.reachable = true;
             node.failover_pauses = status.failover_pauses;
             node.disk = status.disk;
+            node.map_version = status.map_version;
+            node.metadata_problem.clone_from(&status.metadata_problem);
             node.disk_healthy = status.disk_healthy;
             node.invalid_aborts = status.invalid_aborts;
             node.replicas = u32::try_from(status.replicas.len()).unwrap_or(u32::MAX);

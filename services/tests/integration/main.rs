@@ -10,3 +10,4 @@ mod restored_metadata;
 mod support;
 mod tokens;
 mod trouble;
+mod without_etcd;

@@ -14,14 +14,14 @@ fn kept(path: &Path) -> &'static str {
     Box::leak(path.display().to_string().into_boxed_str())
 }
 
-struct Tokens {
-    world: World,
-    root: String,
+pub struct Tokens {
+    pub world: World,
+    pub root: String,
     internal: String,
 }
 
 impl Tokens {
-    fn file(&self, name: &str, text: &str) -> PathBuf {
+    pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.world.folder().join(name);
         std::fs::write(&path, text).unwrap();
         path
@@ -37,7 +37,7 @@ impl Tokens {
         command.output().unwrap()
     }
 
-    fn ok(&self, token: &Path, arguments: &[&str]) -> Value {
+    pub fn ok(&self, token: &Path, arguments: &[&str]) -> Value {
         let output = self.fulcrum(Some(token), arguments);
         let logs = self.world.logs();
         assert!(output.status.success(), "{arguments:?}: {output:?}\n{logs}");
@@ -67,7 +67,7 @@ async fn a_cluster_with_required_tokens_rejects_calls_without_rights() {
     no_secret_is_logged_or_stored(&tokens, &app).await;
 }
 
-async fn started(mut world: World) -> Tokens {
+pub async fn started(mut world: World) -> Tokens {
     let [root, internal] = [ROOT, INTERNAL].map(|id| Secret::random().unwrap().to_text(id));
     let hash = fulcrum_common::auth::text::parse(&root).unwrap().1.hash().to_hex();
     let (root_file, internal_file) = (world.folder().join("root-hash"), world.folder().join("internal"));

@@ -57,7 +57,7 @@ impl NodeContext {
     pub(super) fn admit(&self, request: &GroupRequest) -> Result<(), RequestError> {
         let map_version = self.map_version();
         let Some(map) = &self.map else {
-            return Err(RequestError::WrongGroup { map_version });
+            return Err(RequestError::NotReady);
         };
         if request.map_version > map_version {
             return Err(RequestError::WrongGroup { map_version });

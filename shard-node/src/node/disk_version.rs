@@ -5,6 +5,9 @@
 //! increments the version, at most every [`EVERY`] and only if something was written. The journal records the new data
 //! ids before the increment, so a crash cannot keep the increment and lose the ids.
 //!
+//! A node that starts without the metadata store receives the recorded version later. It does not increment its own
+//! until then. If its disk turns out to be older, its replicas take new data ids at that moment.
+//!
 //! The version cannot detect a disk copy made after the last increment. Peers detect such a copy, or report
 //! what it has lost (`shard-node/replication/src/ordered/restart.rs`).
 
@@ -81,6 +84,9 @@ impl Node {
             let reverted = version.reverted;
             for group in self.replicas.keys().copied().collect::<Vec<_>>() {
                 self.control(now, group, Input::DiskChecked { reverted });
+            }
+            if reverted {
+                self.reopen_leaderless(now);
             }
         }
     }

@@ -89,6 +89,16 @@ impl Node {
         }
     }
 
+    /// Stops the leaderless replicas and opens them from the disk. They choose their data ids only when they are opened.
+    pub(super) fn reopen_leaderless(&mut self, now: Now) {
+        let leaderless = self.replicas.keys().filter(|id| self.leaderless(**id).is_some());
+        for id in leaderless.copied().collect::<Vec<_>>() {
+            if let Some(keyspace) = self.give_up(id, "the node has started on an older copy of its disk") {
+                self.place(now, id, keyspace);
+            }
+        }
+    }
+
     /// Replaces a damaged replica by an empty one.
     pub(super) fn rebuild(&mut self, now: Now, id: GroupId, keyspace: Arc<Keyspace>, reason: String) {
         let mut opener = Opener {

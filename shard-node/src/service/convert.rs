@@ -7,8 +7,8 @@ use fulcrum_common::wire::kv::{KeyValues, SingleKeyWrite};
 use fulcrum_common::wire::v1;
 use fulcrum_common::{ClusterMap, Keyspace};
 use fulcrum_types::{
-    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, Operation, Query, RecordedOutcome,
-    RequestError, SessionToken, WriteOp, WriteRequest,
+    Answer, Answered, GroupId, GroupRequest, IdempotencyKey, LogPosition, MapVersion, Operation, Query,
+    RecordedOutcome, RequestError, SessionToken, WriteOp, WriteRequest,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,8 +23,12 @@ pub(super) struct Frame {
 
 impl Frame {
     fn keyspace(&self, name: &str) -> Result<&Keyspace, RequestError> {
-        let unknown = || RequestError::UnknownKeyspace {
-            keyspace: name.to_owned(),
+        let unknown = || match self.map.version() {
+            // The node has no map yet, so the keyspace may exist.
+            MapVersion::ZERO => RequestError::NotReady,
+            _ => RequestError::UnknownKeyspace {
+                keyspace: name.to_owned(),
+            },
         };
         self.map
             .keyspace_by_name(name)
@@ -238,6 +242,15 @@ mod tests {
             map: Arc::new(map.clone()),
             deadline: Duration::from_secs(1),
         }
+    }
+
+    #[test]
+    fn a_node_without_a_map_does_not_deny_that_a_keyspace_exists() {
+        let frame = Frame {
+            map: Arc::new(ClusterMap::new(fulcrum_common::ClusterId::new("test").unwrap())),
+            deadline: Duration::from_secs(1),
+        };
+        assert_eq!(frame.keyspace("orders").err(), Some(RequestError::NotReady));
     }
 
     #[test]

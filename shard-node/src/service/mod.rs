@@ -17,6 +17,7 @@ pub(crate) use shard::ShardService;
 use crate::event::RequestId;
 use crate::inbox::Inbox;
 use crate::slot_moves::ScaleReports;
+use fulcrum_common::metadata::GuardedMetadata;
 use fulcrum_common::wire::status::error_to_status;
 use fulcrum_common::wire::{timeout, trace};
 use fulcrum_common::{Clock, ClusterMap};
@@ -31,6 +32,7 @@ use tonic::{Request, Response, Status};
 pub(crate) struct ServiceContext {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(crate) metadata: Option<GuardedMetadata>,
     pub(crate) scales: Arc<ScaleReports>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,

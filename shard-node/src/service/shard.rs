@@ -112,7 +112,10 @@ impl internal::shard_server::Shard for ShardService {
         let status = self.context.inquire(Inquiry::Status);
         let ((node, groups), health) = tokio::try_join!(status, self.context.inquire(Inquiry::Health))?;
         let scales = self.context.scales.lock().iter().map(scale_to_wire).collect();
-        Ok(Response::new(status_to_wire(node, groups, &health, scales)))
+        let mut status = status_to_wire(node, groups, &health, scales);
+        let problem = self.context.metadata.as_ref().and_then(|own| own.connection_problem());
+        status.metadata_problem = problem.unwrap_or_default();
+        Ok(Response::new(status))
     }
 
     async fn group_times(
@@ -298,6 +301,7 @@ fn status_to_wire(
         commit_waits: commit_waits.collect(),
         certificate_writes: node.certificate_writes,
         scales,
+        metadata_problem: String::new(),
     }
 }
 

@@ -259,6 +259,11 @@ impl Lane {
         }
     }
 
+    /// Sets the version of the map with which the router sends the next attempt.
+    pub fn set_map_version(&mut self, map_version: MapVersion) {
+        self.routed_by = map_version;
+    }
+
     /// Directs the next attempt to a group of the map with this version.
     pub fn route(&mut self, group: GroupId, map_version: MapVersion) {
         let Some(open) = &mut self.open else { return };

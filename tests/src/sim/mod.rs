@@ -10,6 +10,7 @@
 //!
 //! **Course of a run** ([`run`]). In the safety phase, faults occur at random, and invariants are checked after every
 //! iteration of a node's event loop. Then all faults end. Voting groups must first recover without the metadata store.
+//! In some runs, one node stays [without the store](without_store) to the end.
 //! Within a time limit, every replica must be in sync, and every key must be readable and writable. Finally the
 //! checkers examine the responses to clients and the data on the disks ([`judge`]).
 //!
@@ -33,6 +34,7 @@ pub mod leaderless;
 pub mod mode_changes;
 pub mod moves;
 pub mod transactions;
+pub mod without_store;
 pub mod world;
 
 mod cluster;

@@ -65,7 +65,7 @@ impl World {
     }
 
     /// Selects a node: in half of the cases a primary, otherwise any node.
-    fn victim(&mut self) -> NodeId {
+    pub(super) fn victim(&mut self) -> NodeId {
         let any = self.nemesis.one_of(&self.plan.nodes);
         let group = self.any_group();
         let primary = self.newest_configuration(group).primary;

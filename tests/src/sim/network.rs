@@ -84,6 +84,8 @@ pub struct Network {
     pub quality: Quality,
     /// Number of active interruptions for each direction of a link.
     partitions: BTreeMap<(Endpoint, Endpoint), u32>,
+    /// A node that has no route to the metadata store, even after [`Self::heal`].
+    pub without_store: Option<NodeId>,
     /// Latest arrival on each link, to keep the order of messages.
     latest: BTreeMap<(Endpoint, Endpoint), Time>,
 }
@@ -96,6 +98,7 @@ impl Network {
             rng,
             quality,
             partitions: BTreeMap::new(),
+            without_store: None,
             latest: BTreeMap::new(),
         }
     }
@@ -127,7 +130,19 @@ impl Network {
     /// Returns whether this direction is interrupted.
     #[must_use]
     pub fn is_partitioned(&self, from: Endpoint, to: Endpoint) -> bool {
-        self.partitions.get(&(from, to)).is_some_and(|count| *count > 0)
+        let has_lost_store = match (from, to) {
+            (Endpoint::Node(node), Endpoint::Metadata) | (Endpoint::Metadata, Endpoint::Node(node)) => {
+                self.without_store == Some(node)
+            }
+            _ => false,
+        };
+        has_lost_store || self.partitions.get(&(from, to)).is_some_and(|count| *count > 0)
+    }
+
+    /// Returns whether both directions of a link work.
+    #[must_use]
+    pub fn connects(&self, one: Endpoint, other: Endpoint) -> bool {
+        !self.is_partitioned(one, other) && !self.is_partitioned(other, one)
     }
 
     /// Decides whether a message is delivered, lost or duplicated, and when it arrives.

@@ -62,10 +62,7 @@ impl World {
             return Ok(());
         };
         host.boot(self.now, boot, self.plan.settings(node), cores, planted)?;
-        let recorded = host.disk_version;
-        self.deliver(node, Event::DiskVersion { recorded });
-        let map = self.first_map(node);
-        self.deliver(node, Event::Map(map));
+        self.give_first_metadata(node);
         Ok(())
     }
 

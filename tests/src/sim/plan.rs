@@ -11,6 +11,7 @@ use super::network::Quality;
 use super::rng::Rng;
 use super::time::{MS, SEC, Time, US};
 use super::transactions::plan::TransactionPlan;
+use super::without_store::StoreLoss;
 use bytes::Bytes;
 use fulcrum_common::keyspace::{KeyspaceOptions, RATE_DRIFT_PPM, Timing};
 use fulcrum_common::limits::MAX_TRANSACTION_AGE;
@@ -199,6 +200,8 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// Whether a quarter of the faults are drains.
     pub drains: bool,
+    /// Whether one node loses its connection to the metadata store for good.
+    pub store_loss: StoreLoss,
     /// Longest pause between two faults.
     pub fault_every: Time,
     /// Longest duration of a fault.
@@ -285,6 +288,10 @@ impl Plan {
             // Enable drains based on the seed number. No regression seed in `seeds.txt` enables them, so those seeds
             // still reproduce their bugs.
             drains: seed % 11 == 6 && profile != Profile::Calm,
+            store_loss: match seed % 16 == 9 && profile != Profile::Calm && nodes.len() > 1 {
+                true => StoreLoss::OneNode,
+                false => StoreLoss::None,
+            },
             fault_every: rng.range(200 * MS, 2 * SEC),
             fault_max: rng.one_of(&[4, 10, 30]) * options.grace.as_nanos() as Time / 4,
             iteration_stall_ppm: rng.one_of(&[0, 200, 1_000, 3_000]),

@@ -218,7 +218,7 @@ impl World {
 
     /// Returns whether a node can send to the store, and whether it can receive from it.
     fn connection(&self, node: NodeId) -> (bool, bool) {
-        if self.metadata.is_away {
+        if self.metadata.is_away || self.without_store.is_unchecked(node) {
             return (false, false);
         }
         let (node, store) = (Endpoint::Node(node), Endpoint::Metadata);

@@ -81,6 +81,11 @@ impl World {
             self.record.reached("failover without the metadata store");
             self.queue.at(self.now + MS, SimulationEvent::Start(old));
         }
+        if self.cut_power_without_store() {
+            let due = self.now + self.plan.healing;
+            let are_served = |world: &World| groups.iter().all(|group| world.is_served(*group));
+            self.wait("start without the metadata store", due, are_served);
+        }
         self.set_store_away(false);
     }
 

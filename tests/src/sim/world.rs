@@ -19,6 +19,7 @@ use super::rng::Rng;
 use super::time::{MS, NodeClock, Time, US, WALL_ORIGIN_MS};
 use super::transactions::{TransactionSimEvent, Transactions};
 use super::watcher::Watcher;
+use super::without_store::WithoutStore;
 use crate::invariants::InvariantChecker;
 use crate::planted::PlantedBug;
 use fulcrum_replication::{CasId, CasOutcome, Message};
@@ -133,6 +134,12 @@ pub enum SimulationEvent {
     Moves(MoveEvent),
     /// The operator or a router takes a step in a change of the mode.
     ChangeModes,
+    /// A node loses its connection to the metadata store for good.
+    LoseStore,
+    /// An operator repairs that connection.
+    RegainStore,
+    /// The processes relay calls to the metadata store and exchange their maps.
+    ShareMetadata,
     /// An event of the simulation of leaderless keyspaces.
     Leaderless(LeaderlessEvent),
 }
@@ -192,6 +199,7 @@ pub struct World {
     pub failure: Option<RunFailure>,
     /// Successful changes of configurations.
     pub changes: Vec<Change>,
+    pub(super) without_store: WithoutStore,
     pub(super) boots: u64,
 }
 
@@ -247,6 +255,7 @@ impl World {
             watch: InvariantChecker::default(),
             failure: None,
             changes: Vec::new(),
+            without_store: WithoutStore::default(),
             boots: 0,
             rng,
         }
@@ -269,6 +278,7 @@ impl World {
         self.begin_moves();
         self.change_modes();
         self.begin_leaderless();
+        self.begin_store_loss();
         if !self.plan.faults.is_empty() {
             let at = self.nemesis.range(0, self.plan.fault_every);
             self.queue.at(at, SimulationEvent::Strike);
@@ -338,6 +348,9 @@ impl World {
             SimulationEvent::Transactions(step) => self.transaction_step(step),
             SimulationEvent::Moves(event) => self.move_event(event),
             SimulationEvent::ChangeModes => self.change_modes(),
+            SimulationEvent::LoseStore => self.lose_store(),
+            SimulationEvent::RegainStore => self.regain_store(),
+            SimulationEvent::ShareMetadata => self.share_metadata(),
             SimulationEvent::Leaderless(event) => self.leaderless_event(event),
         }
     }

@@ -3,6 +3,7 @@
 use super::super::snapshot::MetadataSnapshot;
 use super::super::{Compare, KeyValue, LeaseId, Listing, Revision, WatchEvent};
 use super::{Keys, count, find, revision_of};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// All keys of a cluster that are not attached to a lease, as of one revision.
@@ -27,7 +28,8 @@ impl StoreCopy {
 
     /// Applies a watch event to this copy. Returns whether the copy must be written to disk soon.
     pub(super) fn apply(&mut self, keys: &Keys, event: &WatchEvent) -> bool {
-        if event.revision() <= self.revision && revision_of(self.get(event.key())) >= event.revision() {
+        // The copy is ahead of the watch if it comes from another process.
+        if event.revision() < self.revision || revision_of(self.get(event.key())) >= event.revision() {
             return false;
         }
         self.revision = self.revision.max(event.revision());
@@ -92,6 +94,39 @@ impl StoreCopy {
     pub(super) fn newest(&self) -> Revision {
         let revisions = self.entries().map(|entry| entry.mod_revision);
         revisions.fold(self.revision, Revision::max)
+    }
+
+    /// Returns the sum of the revisions of the keys that processes act on.
+    pub(super) fn sum(&self, keys: &Keys) -> u64 {
+        let important = self.entries().filter(|entry| keys.is_important(&entry.key));
+        important.fold(0, |sum, entry| sum.wrapping_add(entry.mod_revision.0))
+    }
+
+    pub(super) fn listing(&self) -> Listing {
+        Listing {
+            revision: self.revision,
+            entries: self.entries().cloned().collect(),
+        }
+    }
+
+    /// Returns this copy without the values that a copy of revision `since` has already.
+    pub(super) fn without_values_before(&self, since: Revision) -> Self {
+        let mut copy = self.clone();
+        for entry in copy.entries.values_mut().filter(|entry| entry.mod_revision < since) {
+            entry.value = Bytes::new();
+        }
+        copy
+    }
+
+    /// Reverses [`Self::without_values_before`] with the values of `known`. Returns `None` if `known` lacks a value.
+    pub(super) fn with_values_before(mut self, since: Revision, known: &Self) -> Option<Self> {
+        for entry in self.entries.values_mut().filter(|entry| entry.mod_revision < since) {
+            let same = known
+                .get(&entry.key)
+                .filter(|own| own.mod_revision == entry.mod_revision)?;
+            entry.value = same.value.clone();
+        }
+        Some(self)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,11 +1,13 @@
 //! Metadata store that detects rollbacks and hides them from its callers.
 
+use super::super::peers::Relay;
 use super::super::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
     WatchStream,
 };
 use super::copy::StoreCopy;
 use super::frozen::Rollback;
+use super::keeper::Keeper;
 use super::own_claim::OwnClaim;
 use super::repair::{Repair, repair};
 use super::saved::{Saved, find_saved, mark_revision, save};
@@ -19,47 +21,54 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::{Notify, watch};
 
-/// Minimum time between two writes of the node's metadata copy to disk. After a slow write, the node waits ten times as
-/// long as that write took.
-const WRITE_EVERY: Duration = Duration::from_millis(200);
 /// Retry interval for writing the rollback mark to the store.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of attempts of one rollback check. The check starts over each time it has tried to save a metadata
 /// copy in the store, even if another process saved its own copy first.
 const ATTEMPTS: u32 = 5;
 
-/// A metadata store that is checked for rollbacks.
+/// A metadata store that is checked for rollbacks. Clones share their state.
+#[derive(Clone)]
 pub struct GuardedMetadata {
-    shared: Arc<GuardState>,
+    pub(super) shared: Arc<GuardState>,
 }
 
-struct GuardState {
-    store: Arc<dyn Metadata>,
-    keys: Keys,
+pub(super) struct GuardState {
+    pub(super) store: Arc<Relay>,
+    pub(super) keys: Keys,
     /// The shard-node and its data directory. `None` for routers and coordinators, which keep the copy only in memory.
-    node: Option<(NodeId, PathBuf)>,
-    memory: Mutex<Memory>,
+    pub(super) node: Option<(NodeId, PathBuf)>,
+    pub(super) memory: Mutex<Memory>,
     mode: Mutex<Mode>,
     claim: Mutex<OwnClaim>,
     /// Whether this node must register again. A repair may have written back a cluster map that lacks the node or has
     /// its old address.
     must_register: AtomicBool,
+    /// Whether the process has served from its copy. It then treats the store like a process that is already running.
+    pub(super) has_used_copy: AtomicBool,
     /// Ensures that only one check runs at a time.
     checking: tokio::sync::Mutex<()>,
-    changed: Notify,
+    /// Ensures that only one thread writes the copy to disk at a time.
+    pub(super) writing: Mutex<()>,
+    /// Requests an increment of the witness.
+    pub(super) changed: Notify,
+    /// Requests a write of the copy to disk.
+    pub(super) unsaved: Notify,
+    /// See [`GuardedMetadata::copy_changes`].
+    pub(super) copy_changed: watch::Sender<()>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Memory {
-    copy: StoreCopy,
+pub(super) struct Memory {
+    pub(super) copy: StoreCopy,
+    /// The cached result of [`StoreCopy::sum`].
+    pub(super) sum: Option<u64>,
     /// The value that this node's witness counter should have in the store. A lower value there proves a rollback.
-    witness: u64,
+    pub(super) witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
-    is_unsaved: bool,
+    pub(super) is_unsaved: bool,
 }
 
 #[derive(Clone)]
@@ -75,7 +84,7 @@ enum Checked {
     RolledBack(Arc<Rollback>),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -94,7 +103,7 @@ impl GuardedMetadata {
             Ok(Some((witness, copy))) => Memory {
                 copy,
                 witness,
-                is_unsaved: false,
+                ..Memory::default()
             },
             Ok(None) => Memory::default(),
             Err(error) => {
@@ -115,15 +124,19 @@ impl GuardedMetadata {
         let keys = Keys::of(cluster);
         let claimed = node.as_ref().map_or_else(String::new, |(node, _)| keys.claim(*node));
         let shared = GuardState {
-            store,
+            store: Arc::new(Relay::new(store, keys.root.clone())),
             keys,
             node,
             memory: Mutex::new(memory),
             mode: Mutex::new(Mode::Unchecked),
             claim: Mutex::new(OwnClaim::new(claimed)),
             must_register: AtomicBool::new(false),
+            has_used_copy: AtomicBool::new(false),
             checking: tokio::sync::Mutex::default(),
+            writing: Mutex::default(),
             changed: Notify::new(),
+            unsaved: Notify::new(),
+            copy_changed: watch::Sender::new(()),
         };
         Self {
             shared: Arc::new(shared),
@@ -194,7 +207,7 @@ impl GuardState {
 
     /// Compares the listing with this process's copy and witness counter. If the listing shows an older state, returns
     /// a description of the evidence.
-    fn proof(&self, known: &Memory, listing: &Listing) -> Option<String> {
+    pub(super) fn proof(&self, known: &Memory, listing: &Listing) -> Option<String> {
         if known.copy.is_empty() {
             return None;
         }
@@ -212,6 +225,12 @@ impl GuardState {
         contradiction.or(witness)
     }
 
+    /// Whether this is a shard-node that has used neither the store nor its copy yet.
+    fn is_starting(&self) -> bool {
+        let is_unchecked = matches!(*lock(&self.mode), Mode::Unchecked);
+        self.node.is_some() && is_unchecked && !self.has_used_copy.load(Ordering::Relaxed)
+    }
+
     /// Whether the store belongs to another cluster with the same name. During start-up, an empty store also counts as
     /// another cluster's, because the configured address may be wrong.
     fn is_other_cluster(&self, known: &StoreCopy, listing: &Listing, saved: Option<&Saved>) -> bool {
@@ -223,42 +242,52 @@ impl GuardState {
         };
         match found {
             Some(found) => found.value != own.value,
-            None => matches!(*lock(&self.mode), Mode::Unchecked),
+            None => self.is_starting(),
         }
     }
 
     /// Handles a store that belongs to another cluster, without writing to it. During start-up, the listing is passed
     /// through unchanged, so that the caller detects the mismatch.
     fn reject(&self, known: StoreCopy, listing: Listing) -> Checked {
-        if matches!(*lock(&self.mode), Mode::Unchecked) {
+        if self.is_starting() {
             return Checked::Current(listing);
         }
         self.enter(Rollback::other_cluster(&self.keys, known))
     }
 
+    /// Records that the copy has changed in a key that processes act on.
+    fn note_change(&self, memory: &mut Memory) {
+        memory.is_unsaved = true;
+        memory.sum = None;
+        self.changed.notify_one();
+        self.unsaved.notify_one();
+    }
+
+    /// Replaces this process's copy by a later state of the store. Ignores an older state.
+    pub(super) fn install(&self, memory: &mut Memory, copy: StoreCopy) {
+        let (found, known) = (copy.version(&self.keys), memory.copy.version(&self.keys));
+        if found < known {
+            return;
+        }
+        let is_important = |entry: &&KeyValue| self.keys.is_important(&entry.key);
+        let previous = memory.copy.entries().filter(is_important);
+        if copy.entries().filter(is_important).ne(previous) {
+            self.note_change(memory);
+        }
+        if found.0 > known.0
+            && let Some((node, _)) = &self.node
+        {
+            // Reload the witness counter from the store, because the repair may have restored an older value.
+            memory.witness = count(copy.get(&self.keys.witness(*node)));
+            self.note_change(memory);
+            self.must_register.store(true, Ordering::Relaxed);
+        }
+        memory.copy = copy;
+    }
+
     fn accept(&self, listing: Listing) -> Checked {
         let copy = StoreCopy::of(&self.keys, &listing);
-        let mut memory = lock(&self.memory);
-        let (found, known) = (copy.version(&self.keys), memory.copy.version(&self.keys));
-        if found >= known {
-            let is_important = |entry: &&KeyValue| self.keys.is_important(&entry.key);
-            let previous = memory.copy.entries().filter(is_important);
-            if copy.entries().filter(is_important).ne(previous) {
-                memory.is_unsaved = true;
-                self.changed.notify_one();
-            }
-            if found.0 > known.0
-                && let Some((node, _)) = &self.node
-            {
-                // Reload the witness counter from the store, because the repair may have restored an older value.
-                memory.witness = count(copy.get(&self.keys.witness(*node)));
-                memory.is_unsaved = true;
-                self.changed.notify_one();
-                self.must_register.store(true, Ordering::Relaxed);
-            }
-            memory.copy = copy;
-        }
-        drop(memory);
+        self.install(&mut lock(&self.memory), copy);
         let before = std::mem::replace(&mut *lock(&self.mode), Mode::Current);
         if let Mode::RolledBack(_) = before {
             tracing::info!("the metadata store was repaired");
@@ -281,8 +310,7 @@ impl GuardState {
         let mut memory = lock(&self.memory);
         if memory.copy != current {
             memory.copy = current;
-            memory.is_unsaved = true;
-            self.changed.notify_one();
+            self.note_change(&mut memory);
         }
     }
 
@@ -291,8 +319,7 @@ impl GuardState {
         let mut memory = lock(&self.memory);
         if self.keys.change(&found.key).is_some() && memory.copy.put_newer(found) && self.keys.is_important(&found.key)
         {
-            memory.is_unsaved = true;
-            self.changed.notify_one();
+            self.note_change(&mut memory);
         }
     }
 
@@ -325,7 +352,7 @@ impl GuardState {
     }
 
     /// Returns the comparison that holds while the store is not marked as rolled back.
-    fn unmarked(&self) -> Compare {
+    pub(super) fn unmarked(&self) -> Compare {
         Compare::new(self.keys.mark(), Revision::ABSENT)
     }
 
@@ -405,90 +432,9 @@ impl GuardState {
         }
         let mut memory = lock(&self.memory);
         if memory.copy.apply(&self.keys, &event) {
-            memory.is_unsaved = true;
-            self.changed.notify_one();
+            self.note_change(&mut memory);
         }
         (!self.keys.is_internal(event.key())).then_some(Ok(event))
-    }
-}
-
-/// Owns the background task that writes a node's metadata copy to disk and increments the node's witness counter in the
-/// store.
-struct Keeper {
-    shared: Arc<GuardState>,
-    _task: AbortOnDropHandle<()>,
-}
-
-impl Keeper {
-    fn start(shared: &Arc<GuardState>) -> Option<Self> {
-        shared.node.as_ref()?;
-        Some(Self {
-            shared: shared.clone(),
-            _task: AbortOnDropHandle::new(tokio::spawn(keep(shared.clone()))),
-        })
-    }
-}
-
-impl Drop for Keeper {
-    /// Writes unsaved changes of the metadata copy to disk before the process stops.
-    fn drop(&mut self) {
-        write_copy(&self.shared);
-    }
-}
-
-async fn keep(shared: Arc<GuardState>) {
-    let mut pause = WRITE_EVERY;
-    loop {
-        shared.changed.notified().await;
-        tokio::time::sleep(pause).await;
-        let begun = Instant::now();
-        if let Err(error) = write_witness(&shared).await {
-            tracing::debug!(%error, "cannot write this node's witness; retrying");
-            shared.changed.notify_one();
-        }
-        let writing = shared.clone();
-        // `write_copy` logs its errors.
-        let _ = tokio::task::spawn_blocking(move || write_copy(&writing)).await;
-        pause = WRITE_EVERY.max(begun.elapsed() * 10);
-    }
-}
-
-/// Increments this node's witness counter in the store. Any snapshot of the store that has the new value also has every
-/// change that this node has seen.
-async fn write_witness(shared: &GuardState) -> Result<(), MetadataError> {
-    let Some((node, _)) = &shared.node else { return Ok(()) };
-    let key = shared.keys.witness(*node);
-    let next = {
-        let memory = lock(&shared.memory);
-        memory.witness.max(count(memory.copy.get(&key))) + 1
-    };
-    let put = Op::put(key, next.to_string());
-    if let TxnOutcome::Succeeded { .. } = shared.store.txn(vec![shared.unmarked()], vec![put]).await? {
-        let mut memory = lock(&shared.memory);
-        memory.witness = next;
-        memory.is_unsaved = true;
-    }
-    Ok(())
-}
-
-/// Writes the copy to disk if it has changed. Blocks.
-fn write_copy(shared: &GuardState) {
-    let Some((_, data_dir)) = &shared.node else { return };
-    let memory = {
-        let mut memory = lock(&shared.memory);
-        if !std::mem::take(&mut memory.is_unsaved) {
-            return;
-        }
-        memory.clone()
-    };
-    if let Err(error) = file::write(data_dir, memory.witness, &memory.copy) {
-        lock(&shared.memory).is_unsaved = true;
-        let path = data_dir.display();
-        tracing::error!(
-            %path,
-            %error,
-            "cannot write the local copy of the metadata; a rollback of the store may go undetected"
-        );
     }
 }
 
@@ -600,6 +546,10 @@ impl Metadata for GuardedMetadata {
 
     fn can_roll_back(&self) -> bool {
         true
+    }
+
+    fn guarded(&self) -> Option<GuardedMetadata> {
+        Some(self.clone())
     }
 
     async fn repair(&self, force: bool) -> Result<Repair, MetadataError> {

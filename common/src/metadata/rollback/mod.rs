@@ -4,7 +4,8 @@
 //! trusted it would delete replicas with acknowledged data. Each process therefore checks the store through
 //! [`GuardedMetadata`]:
 //!
-//! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`file`).
+//! 1. It keeps a [copy] of the cluster's keys in memory. A shard-node also writes the copy to its disk (`keeper`).
+//!    Processes that cannot reach the store take newer copies from each other (`exchange`).
 //! 2. It compares every listing with the copy. A lower revision, an older value or a lower *witness* proves a rollback.
 //!    A witness is a counter in the store. Each shard-node increments its own witness after every change that it has
 //!    seen. A witness reveals a rollback even if later writes have raised the store's revision above the revision
@@ -15,19 +16,22 @@
 //!    lose them.
 //! 4. [`Metadata::repair`] writes the saved copy back and removes the mark (`repair`).
 //!
-//! Limit: a node writes its copy to disk 200 ms after a change, or later if its disk is slow. If the store is rolled
-//! back and all nodes crash within that time, the change is lost.
+//! Limit: a node writes its copy to disk up to 50 ms after a change, or later if its disk is slow. If the store is
+//! rolled back and all nodes crash within that time, the change is lost.
 
 mod copy;
+mod exchange;
 mod file;
 mod frozen;
 mod guard;
+mod keeper;
 mod own_claim;
 mod repair;
 mod saved;
 #[cfg(test)]
 mod tests;
 
+pub(super) use exchange::Stamp;
 pub use guard::GuardedMetadata;
 pub use repair::Repair;
 
@@ -57,20 +61,26 @@ impl ClusterStore {
         self.metadata.repair(force).await
     }
 
-    /// Registers the metric that shows whether the store is rolled back.
+    /// Registers the metrics of the connection to the store.
     ///
     /// # Errors
     /// The metric is already registered.
-    pub fn register_rollback(&self, metrics: &Metrics) -> Result<(), MetricError> {
-        register_rollback(self.metadata.clone(), metrics)
+    pub fn register_metrics(&self, metrics: &Metrics) -> Result<(), MetricError> {
+        register_metrics(self.metadata.clone(), metrics)
     }
 }
 
-/// Registers the metric that shows whether a metadata store is rolled back.
+/// Registers the metrics that show whether a metadata store is rolled back, and whether this process reaches it.
 ///
 /// # Errors
 /// The metric is already registered.
-pub fn register_rollback(metadata: Arc<dyn Metadata>, metrics: &Metrics) -> Result<(), MetricError> {
+pub fn register_metrics(metadata: Arc<dyn Metadata>, metrics: &Metrics) -> Result<(), MetricError> {
+    let guarded = metadata.guarded();
+    metrics.gauge_read_by(
+        "fulcrum_metadata_disconnected",
+        "1 while this process has no connection of its own to the metadata store.",
+        move || i64::from(guarded.as_ref().and_then(GuardedMetadata::connection_problem).is_some()),
+    )?;
     metrics.gauge_read_by(
         "fulcrum_metadata_rolled_back",
         "1 while the metadata store holds an older state than this process has seen. Keyspaces, tokens and placement \

@@ -55,6 +55,25 @@ fn a_write_goes_to_the_primary_and_follows_the_hint() {
 }
 
 #[test]
+fn a_former_primary_without_the_map_does_not_block_its_group() {
+    let (view, group) = led_by(2);
+    let map_version = MapVersion::ZERO;
+    for error in [RequestError::NotReady, RequestError::WrongGroup { map_version }] {
+        let mut write = Attempts::new(group, SAFE, 0);
+        let mut after =
+            |node, error: &RequestError, spent| write.after(&view, NodeId(node), rejected(error.clone()), spent);
+        let hint = |node| RequestError::NotPrimary {
+            hint: Some(NodeId(node)),
+        };
+        assert!(matches!(after(2, &error, EARLY), Next::Pause(_)));
+        assert_eq!(after(2, &error, ASK_OTHERS_AFTER), Next::Send(NodeId(1)));
+        // If the node is still the primary, the caller learns its error.
+        assert!(matches!(after(1, &hint(2), ASK_OTHERS_AFTER), Next::Pause(_)));
+        assert_eq!(write.out_of_time(), error);
+    }
+}
+
+#[test]
 fn only_writes_have_an_unknown_outcome() {
     let unknown = || RequestError::Unknown { reason: "lost".into() };
     assert_eq!(SAFE.final_error(unknown()), unknown());

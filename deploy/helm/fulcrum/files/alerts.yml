@@ -227,6 +227,7 @@ groups:
       - alert: FulcrumMetadataUnreachable
         expr: >-
           sum by (cluster) (rate(fulcrum_shard_node_metadata_calls_total{outcome!="answered"}[2m])) > 0
+          or max by (cluster) (fulcrum_metadata_disconnected) > 0
           or (
             max by (cluster) (max_over_time(etcd_server_has_leader[1h])) == 1
             unless on (cluster) max by (cluster) (etcd_server_has_leader) == 1
@@ -234,7 +235,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.cluster }} cannot reach its metadata store: it serves requests, but only raft and paxos groups can fail over"
+          summary: "processes of {{ $labels.cluster }} cannot reach the metadata store: if none can, only raft and paxos groups can fail over"
           runbook_url: docs/runbooks/metadata-unreachable.md
 
       - alert: FulcrumMetadataRolledBack

@@ -280,8 +280,8 @@ affinity:
 {{- end -}}
 
 {{/*
-The liveness probe checks only that the process responds, because Kubernetes must not restart a node that waits for etcd or
-recovers. A shard-node is ready when it has caught up, so that the next node can be stopped. The gRPC health service
+The liveness probe checks only that the process responds, because Kubernetes must not restart a node that waits for a map or
+recovers. No probe depends on etcd. A shard-node is ready when it has caught up, so that the next node can be stopped. The gRPC health service
 does not suit these probes, because it reports "serving" as soon as the port is open.
 */}}
 {{- define "fulcrum.probes" -}}

@@ -57,6 +57,9 @@ spec:
           command: [fulcrum-{{ .component }}]
           args:
             {{- include "fulcrum.flags" . | nindent 12 }}
+            {{- /* For a start without etcd. The list is fixed, so that a change of the number of nodes restarts no pod. */}}
+            {{- $domain := include "fulcrum.podDomain" (dict "root" .root "component" "shard-node") }}
+            - --nodes={{ range until 3 }}{{ include "fulcrum.fullname" $.root }}-shard-node-{{ . }}.{{ $domain }}:7401,{{ end }}{{ $domain }}:7401
           env:
             {{- include "fulcrum.env" . | nindent 12 }}
           ports:

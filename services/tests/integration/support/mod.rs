@@ -65,6 +65,7 @@ impl Service {
         let file = File::options().create(true).append(true).open(&log).unwrap();
         let mut child = Command::new(program)
             .args(arguments)
+            .env("STATE_DIRECTORY", log.parent().unwrap())
             .envs(settings.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -168,6 +169,8 @@ pub struct World {
     _probed: [ReservedPort; 2],
     /// Number of zones, assigned to the nodes in turn. With 0, each node has its own zone.
     pub zones: usize,
+    /// The node that gets an etcd endpoint at which nothing listens when it starts.
+    pub without_etcd: Option<usize>,
     /// Hard limit on the open files of nodes. By default, nodes inherit the limit of this process.
     pub open_files: Option<u32>,
     /// Settings of the nodes, as environment variables.
@@ -215,6 +218,7 @@ impl World {
             coordinator_probed: address(&probed[1]),
             _probed: probed,
             zones: 0,
+            without_etcd: None,
             open_files: None,
             settings: Vec::new(),
             traces: None,
@@ -265,6 +269,9 @@ impl World {
     /// Starts a shard-node for the cluster named `cluster`, which need not be the test's own cluster.
     pub fn shard_node(&self, node: usize, cluster: &str, data_dir: &Path, listen: &str) -> Service {
         let mut arguments = self.shared(cluster);
+        if self.without_etcd == Some(node) {
+            arguments[1] = "http://127.0.0.1:1".to_owned();
+        }
         let data_dir = data_dir.display().to_string();
         let zone = if self.zones > 0 {
             (node - 1) % self.zones + 1

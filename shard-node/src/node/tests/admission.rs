@@ -54,6 +54,12 @@ fn a_request_for_an_unknown_map_version_group_or_keyspace_is_rejected() {
 }
 
 #[test]
+fn a_node_without_a_map_is_not_ready() {
+    let mut bench = Bench::bare(crate::storage::MemoryDisk::new());
+    assert_eq!(error_of(&mut bench, |_| {}), RequestError::NotReady);
+}
+
+#[test]
 fn a_key_of_another_group_is_rejected() {
     let mut bench = Bench::new(KeyspaceOptions {
         groups: 4,

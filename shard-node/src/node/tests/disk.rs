@@ -53,6 +53,25 @@ fn restored(bench: &Bench) -> (DataId, Vec<Index>, Index) {
 }
 
 #[test]
+fn an_older_disk_is_detected_when_the_metadata_store_returns() {
+    for (recorded, is_older) in [(0, false), (7, true)] {
+        let disk = MemoryDisk::new();
+        earlier_incarnation(&disk, Fsync::Always, false);
+        let mut bench = Bench::bare(disk);
+        bench.handle(0, Event::DiskVersionUnknown);
+        bench.handle(0, Event::Map(Arc::new(map(options(Mode::Sync, Fsync::Always)))));
+        // An increment before the comparison could hide that the disk is older.
+        bench.handle(10_000, Event::Tick { disk_healthy: true });
+        bench.iterate(10_000);
+        bench.sync(10_000);
+        assert!(!bench.out.iter().any(|o| matches!(o, Output::RecordDiskVersion { .. })));
+        bench.handle(10_001, Event::DiskVersion { recorded });
+        let is_result = |input: &Input| matches!(input, Input::DiskChecked { reverted } if *reverted == is_older);
+        assert!(bench.inputs().iter().any(is_result));
+    }
+}
+
+#[test]
 fn a_replica_on_an_empty_disk_gets_a_new_data_id() {
     let bench = Bench::new(options(Mode::Sync, Fsync::Always));
     assert_eq!(restored(&bench), (DataId(101), vec![], Index(0)));

@@ -5,6 +5,7 @@ use super::MoveEvent;
 use crate::sim::network::Endpoint;
 use crate::sim::plan::{GroupPlan, Plan};
 use crate::sim::time::MS;
+use crate::sim::without_store::{MAP_FROM_PEER, StoreLoss};
 use crate::sim::world::{SimulationEvent, World};
 use fulcrum_common::ClusterMap;
 use fulcrum_common::map::ScaleRequest;
@@ -62,6 +63,14 @@ impl World {
 
     /// Selects the group for the next attempt of a lane, and returns the group's replicas.
     pub(in crate::sim) fn route_lane(&mut self, number: usize) -> Option<Vec<NodeId>> {
+        if self.plan.moves.is_none() && self.plan.store_loss != StoreLoss::None {
+            let (group, map) = (
+                self.lanes[number].group()?,
+                self.map_at(Endpoint::Client(number as u64)),
+            );
+            self.lanes[number].set_map_version(map.version());
+            return Some(map.replicas(group).to_vec());
+        }
         let misrouted = self.plan.moves.as_ref()?.misrouted;
         let map = self.map_for_session(self.lanes[number].map_version);
         let keyspace = map.keyspace(KeyspaceId(1))?;
@@ -86,6 +95,35 @@ impl World {
             self.send_map(Endpoint::Node(node));
         }
         map
+    }
+
+    /// Returns the map in a node's copy of the metadata. The copy may lack the node's last map.
+    pub(in crate::sim) fn map_on_disk(&mut self, node: NodeId) -> Arc<ClusterMap> {
+        let (node, known) = (Endpoint::Node(node), self.map_at(Endpoint::Node(node)));
+        let lags = self.hostile && self.moves.rng.percent(30);
+        let mut older = self
+            .moves
+            .maps
+            .stored
+            .iter()
+            .filter(|map| map.version() < known.version());
+        let map = older.next_back().filter(|_| lags).cloned().unwrap_or(known);
+        self.moves.maps.known.insert(node, map.clone());
+        self.send_map(node);
+        map
+    }
+
+    /// Gives each process the newest map of the processes that it can exchange copies with.
+    pub(in crate::sim) fn exchange_maps(&mut self) {
+        let known = self.moves.maps.known.clone();
+        for (process, own) in &known {
+            let offers = known.iter().filter(|(other, _)| self.can_exchange(*process, **other));
+            let newest = offers.map(|(_, map)| map).max_by_key(|map| map.version());
+            if let Some(map) = newest.filter(|map| map.version() > own.version()).cloned() {
+                self.record.reached(MAP_FROM_PEER);
+                self.install_map(*process, map);
+            }
+        }
     }
 
     /// Starts a scale of a random keyspace, or sometimes cancels the scale in progress. Also removes retired groups.
@@ -207,13 +245,18 @@ impl World {
 
     /// Delivers a map. While a node cannot receive from the store, the delivery is retried every 50 ms.
     pub(super) fn map_arrives(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
-        let before = self.map_at(to);
-        if map.version() <= before.version() {
+        if map.version() <= self.map_at(to).version() {
             return;
         }
-        if self.network.is_partitioned(Endpoint::Metadata, to) {
+        let is_unchecked = matches!(to, Endpoint::Node(node) if self.without_store.is_unchecked(node));
+        if is_unchecked || self.network.is_partitioned(Endpoint::Metadata, to) {
             return self.plan_move_event(self.now + 50 * MS, MoveEvent::Map(to, map));
         }
+        self.install_map(to, map);
+    }
+
+    fn install_map(&mut self, to: Endpoint, map: Arc<ClusterMap>) {
+        let before = self.map_at(to);
         self.moves.maps.known.insert(to, map.clone());
         self.record.event(self.now, &[81, map.version().0], || {
             format!("{to} receives map {}", map.version())

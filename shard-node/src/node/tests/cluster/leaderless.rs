@@ -292,6 +292,22 @@ fn an_older_copy_of_a_disk_gets_the_later_writes_and_revives_no_value() {
 }
 
 #[test]
+fn a_replica_takes_a_new_data_id_if_its_disk_turns_out_to_be_older_after_the_start() {
+    let (node, mut world) = (NodeId(1), group(2, Fsync::Always));
+    world.store(node, put("first", "1"));
+    let (copy, before) = (world.disks[&node].survivor(), world.data_id(node));
+    world.store(node, put("later", "1"));
+    world.crash(node);
+    world.disks.insert(node, copy);
+    world.inbox.push_back((node, Event::DiskVersionUnknown));
+    world.start(node);
+    world.inbox.push_back((node, Event::DiskVersion { recorded: 1 }));
+    world.until(|world| world.data_id(node) != before);
+    world.until_ready();
+    assert_eq!(world.stored(node, "later"), ["1"]);
+}
+
+#[test]
 fn a_replica_with_a_damaged_record_is_rebuilt() {
     for (kind, key) in [(StateKind::Object, "a"), (StateKind::Clock, "")] {
         let (node, mut world) = (NodeId(1), group(2, Fsync::Always));

@@ -1,0 +1,153 @@
+//! Passes copies of the metadata between processes.
+//!
+//! A process takes a copy only if that copy could be a later state of its own. The test is the one that detects a
+//! rollback of the store. A process that has followed a restored store therefore cannot pass that state on.
+
+use super::super::peers::Relay;
+use super::super::stored_map::{MapKeys, MapReader};
+use super::super::{Listing, Revision};
+use super::copy::StoreCopy;
+use super::guard::{GuardedMetadata, lock};
+use super::keeper::save_copy;
+use crate::map::{ClusterId, ClusterMap};
+use crate::wire::internal::{CopyStamp, MetadataCopy};
+use std::sync::atomic::Ordering;
+use tokio::sync::watch;
+
+/// Orders copies of the metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::metadata) struct Stamp {
+    repairs: u64,
+    revision: Revision,
+    /// Sum of the revisions of the keys that processes act on. It also orders two copies of one revision, if one of
+    /// them has received only a part of the last transaction.
+    sum: u64,
+}
+
+impl Stamp {
+    /// Whether this copy is newer in a key that processes act on.
+    pub(in crate::metadata) fn is_ahead_of(self, other: Self) -> bool {
+        self > other && self.sum != other.sum
+    }
+}
+
+impl From<Stamp> for CopyStamp {
+    fn from(stamp: Stamp) -> Self {
+        Self {
+            repairs: stamp.repairs,
+            revision: stamp.revision.0,
+            sum: stamp.sum,
+        }
+    }
+}
+
+impl From<CopyStamp> for Stamp {
+    fn from(wire: CopyStamp) -> Self {
+        Self {
+            repairs: wire.repairs,
+            revision: Revision(wire.revision),
+            sum: wire.sum,
+        }
+    }
+}
+
+impl GuardedMetadata {
+    pub(in crate::metadata) fn relay(&self) -> &Relay {
+        &self.shared.store
+    }
+
+    pub(in crate::metadata) fn is_of_node(&self) -> bool {
+        self.shared.node.is_some()
+    }
+
+    pub(in crate::metadata) fn stamp(&self) -> Stamp {
+        let keys = &self.shared.keys;
+        let memory = &mut *lock(&self.shared.memory);
+        let (repairs, revision) = memory.copy.version(keys);
+        let sum = *memory.sum.get_or_insert_with(|| memory.copy.sum(keys));
+        Stamp { repairs, revision, sum }
+    }
+
+    /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
+    #[must_use]
+    pub fn known_nodes(&self) -> Option<ClusterMap> {
+        let keys = MapKeys::new(&self.shared.keys.root);
+        let head = lock(&self.shared.memory).copy.get(keys.head())?.clone();
+        let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
+        reader.put(&head);
+        reader.map().ok()
+    }
+
+    /// Returns the addresses of the shard-nodes in this process's copy, except its own.
+    pub(in crate::metadata) fn peer_addresses(&self) -> Vec<String> {
+        let own = self.shared.node.as_ref().map(|(node, _)| node);
+        let map = self.known_nodes();
+        let others = map
+            .iter()
+            .flat_map(ClusterMap::nodes)
+            .filter(|(id, _)| Some(*id) != own);
+        others.map(|(_, info)| info.address.clone()).collect()
+    }
+
+    /// Returns this process's copy, in order to serve from it. It can be outdated.
+    pub(in crate::metadata) fn copy(&self) -> Listing {
+        self.shared.has_used_copy.store(true, Ordering::Relaxed);
+        lock(&self.shared.memory).copy.listing()
+    }
+
+    /// Returns a receiver that is notified when the copy may contain changes that the store's watch does not deliver.
+    pub(in crate::metadata) fn copy_changes(&self) -> watch::Receiver<()> {
+        self.shared.copy_changed.subscribe()
+    }
+
+    pub(in crate::metadata) fn announce_copy(&self) {
+        self.shared.copy_changed.send_replace(());
+    }
+
+    /// Encodes this process's copy for a process that has the copy `known`.
+    pub(in crate::metadata) fn copy_for(&self, known: Stamp) -> MetadataCopy {
+        let memory = lock(&self.shared.memory);
+        // A repair gives all keys new revisions, which can be lower.
+        let is_comparable = memory.copy.version(&self.shared.keys).0 == known.repairs;
+        let since = if is_comparable {
+            known.revision
+        } else {
+            Revision::ABSENT
+        };
+        MetadataCopy {
+            since: since.0,
+            encoded: memory.copy.without_values_before(since).encode().into(),
+        }
+    }
+
+    /// Replaces this process's copy by that of another process, if that copy is a later state of the same store.
+    pub(in crate::metadata) async fn learn_copy(&self, offered: MetadataCopy) {
+        if self.replace_copy(&offered).is_none() {
+            return;
+        }
+        self.announce_copy();
+        // The store's watch has missed these changes, so it is probably broken.
+        self.relay().end_watches();
+        save_copy(&self.shared).await;
+    }
+
+    fn replace_copy(&self, offered: &MetadataCopy) -> Option<()> {
+        let (shared, keys) = (&self.shared, &self.shared.keys);
+        let partial = StoreCopy::decode(&offered.encoded)?;
+        let mut memory = lock(&shared.memory);
+        let known = &memory.copy;
+        let copy = partial.with_values_before(Revision(offered.since), known)?;
+        let instance = |copy: &StoreCopy| copy.get(&keys.cluster_instance()).map(|found| found.value.clone());
+        let is_same_cluster = match instance(known) {
+            Some(own) => instance(&copy) == Some(own),
+            // Only the store can tell a node without a copy whether its data belongs to this cluster.
+            None => shared.node.is_none(),
+        };
+        let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
+        if !is_same_cluster || order(&copy) <= order(known) || shared.proof(&memory, &copy.listing()).is_some() {
+            return None;
+        }
+        shared.install(&mut memory, copy);
+        Some(())
+    }
+}
