@@ -112,7 +112,10 @@ impl Relay {
                 false
             }
             (_, None) => {
-                tracing::warn!(error, "cannot reach the metadata store, and found no shard-node that can; retrying");
+                tracing::warn!(
+                    error,
+                    "cannot reach the metadata store, and found no shard-node that can; retrying"
+                );
                 self.route.send_replace(Route::Lost);
                 true
             }
