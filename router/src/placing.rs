@@ -39,7 +39,8 @@ impl AdminService {
             .iter()
             .filter(|(id, n)| **id != node && n.alive && !n.draining);
         let (others, wanted) = (others.count(), assess(&view.cluster_state).wanted);
-        if !request.abort && others < wanted {
+        // The drain of a dead node only gives it up. Its groups may need that to accept writes on fewer nodes.
+        if !request.abort && others < wanted && view.cluster_state.is_alive(node) {
             return Err(invalid(format!(
                 "{node} was not drained: its replicas need {wanted} other live nodes that are not draining, \
                  but the cluster has only {others}; start more nodes"

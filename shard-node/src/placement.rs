@@ -247,7 +247,8 @@ fn log_blocked(blocked: &RebuildBlocked) {
             tracing::warn!(
                 gone,
                 of,
-                "rebuilds paused: at least half of the nodes have no lease; restart them or check the metadata store"
+                "rebuilds paused: at least half of the nodes have no lease; restart them, start new nodes, or give \
+                 them up with `fulcrum node drain`"
             );
         }
         RebuildBlocked::NoRoom { groups } => {

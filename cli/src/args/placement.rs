@@ -8,11 +8,12 @@ use std::time::Duration;
 /// Subcommands of `fulcrum node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Move all replicas and primaries from a node to other nodes, a few at a time. Waits until the node is empty
+    /// Move all replicas and primaries from nodes to other nodes, a few at a time. Waits until the nodes are empty
     #[command(after_help = "Example:\n  fulcrum node drain n2 --within 30m")]
     Drain {
-        /// The node, for example n2
-        node: String,
+        /// The nodes, for example n2 n3
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
         /// Cancel the drain. Replicas and primaries that have moved stay on their new nodes
         #[arg(long)]
         abort: bool,

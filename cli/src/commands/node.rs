@@ -1,4 +1,4 @@
-//! `fulcrum node`: drains a node, shows the progress, and removes an empty node.
+//! `fulcrum node`: drains nodes, shows the progress, and removes an empty node.
 
 use super::failover::number;
 use crate::args::NodeCommand;
@@ -9,20 +9,36 @@ use fulcrum_client::{Admin, DrainingNode};
 use fulcrum_types::NodeId;
 use serde_json::json;
 use std::time::Duration;
+use tokio::time::Instant;
 
 const STATUS: &str = "fulcrum status";
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs a `fulcrum node` subcommand.
 pub async fn run(context: &Context, command: &NodeCommand) -> CommandResult {
-    let (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node }) = command;
-    let node = NodeId(number(node, 'n', "node")?);
+    let names = match command {
+        NodeCommand::Drain { nodes, .. } => nodes.as_slice(),
+        NodeCommand::Remove { node } => std::slice::from_ref(node),
+    };
+    let nodes = names.iter().map(|name| number(name, 'n', "node").map(NodeId));
+    let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
     let admin = context.client().await?.admin();
-    match command {
-        NodeCommand::Remove { .. } => remove(context, &admin, node).await,
-        NodeCommand::Drain { abort: true, .. } => cancel_drain(context, &admin, node).await,
-        NodeCommand::Drain { within, .. } => drain(context, &admin, node, *within).await,
+    // Start all drains before waiting for one. A dead node keeps a replica until its whole group is rebuilt.
+    if matches!(command, NodeCommand::Drain { abort: false, .. }) {
+        for node in &nodes {
+            let started = admin.drain_node(*node).await;
+            started.map_err(|error| CliError::change(format!("cannot drain {node}"), &error, STATUS))?;
+        }
     }
+    let began = Instant::now();
+    for node in nodes {
+        match command {
+            NodeCommand::Remove { .. } => remove(context, &admin, node).await,
+            NodeCommand::Drain { abort: true, .. } => cancel_drain(context, &admin, node).await,
+            NodeCommand::Drain { within, .. } => await_drain(context, &admin, node, began, *within).await,
+        }?;
+    }
+    Ok(Exit::Ok)
 }
 
 async fn remove(context: &Context, admin: &Admin, node: NodeId) -> CommandResult {
@@ -47,12 +63,19 @@ async fn cancel_drain(context: &Context, admin: &Admin, node: NodeId) -> Command
     Ok(Exit::Ok)
 }
 
-async fn drain(context: &Context, admin: &Admin, node: NodeId, within: Duration) -> CommandResult {
-    let refused = |error| CliError::change(format!("cannot drain {node}"), &error, STATUS);
-    admin.drain_node(node).await.map_err(refused)?;
-    if tokio::time::timeout(within, until_empty(context, admin, node))
-        .await
-        .is_err()
+async fn await_drain(
+    context: &Context,
+    admin: &Admin,
+    node: NodeId,
+    began: Instant,
+    within: Duration,
+) -> CommandResult {
+    if tokio::time::timeout(
+        within.saturating_sub(began.elapsed()),
+        until_empty(context, admin, node),
+    )
+    .await
+    .is_err()
     {
         let why = format!(
             "the node is not empty after {} s; the drain continues",

@@ -274,7 +274,7 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
         .map(|replica| format!("{} {}", replica.node, doing(replica)))
         .collect();
     match missing.is_empty() {
-        _ if !group.ready => paint.red(format!("no write quorum: {}", missing.join(", ")).trim_end_matches([':', ' '])),
+        _ if !group.ready => paint.red(format!("no quorum: {}", missing.join(", ")).trim_end_matches([':', ' '])),
         true => paint.green("ok"),
         false => paint.yellow(&missing.join(", ")),
     }
@@ -567,7 +567,7 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         assert!(shown.ends_with("- - n1 n2 - n2: 3 writes n3 unreachable"), "{shown}");
         status.groups[0].ready = false;
         let shown = row(&status);
-        assert!(shown.ends_with("no write quorum: n3 unreachable"), "{shown}");
+        assert!(shown.ends_with("no quorum: n3 unreachable"), "{shown}");
     }
 
     #[test]

@@ -72,12 +72,12 @@ impl Reason {
 /// Why placement cannot start rebuilds for under-replicated groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebuildBlocked {
-    /// At least half of the nodes that hold replicas count as down, because they have no lease at the metadata store.
+    /// At least half of the nodes count as down, because they have no lease at the metadata store.
     /// This indicates a larger outage, not the loss of individual nodes.
     TooManyGone {
-        /// Number of nodes that hold replicas and count as down.
+        /// Number of nodes that are down, hold replicas and are not draining.
         gone: usize,
-        /// Number of nodes that hold replicas.
+        /// That number plus the number of live nodes.
         of: usize,
     },
     /// No suitable live node is available for a new replica of these groups.

@@ -19,9 +19,11 @@
 //! 2. *Then remove.* A replica is removed only if the group keeps its required number of in-sync members on nodes that
 //!    are alive and not leaving. Placement never changes the in-sync set, because only the primary may do that. An
 //!    in-sync replica is first removed from `replicas`. Its data can be deleted only after the primary has also removed
-//!    it from the in-sync set.
+//!    it from the in-sync set. A lost replica outside the in-sync set goes earlier if the group has two extra replicas
+//!    and needs another one.
 //! 3. *Limit the load.* Each node receives at most one rebuild, and the cluster runs at most `rebuilds` at a time.
-//!    While at least half of the nodes that hold replicas have no lease, no rebuild starts.
+//!    While at least half of the nodes have no lease, no rebuild starts. Dead nodes count only if they hold replicas
+//!    and are not draining.
 //! 4. *Balance the primaries.* One transfer runs at a time, between in-sync members. Transfers are at least
 //!    `rebalance_interval` apart. No transfer starts within `failover_cooldown` of a failover, or while a group is
 //!    under-replicated.

@@ -92,7 +92,8 @@ impl<'a> Turn<'a> {
             if self.touched.contains(id) {
                 continue;
             }
-            let Some(node) = self.abandoned(group).or_else(|| self.needless(*id, group)) else {
+            let removable = self.abandoned(group).or_else(|| self.needless(*id, group));
+            let Some(node) = removable.or_else(|| self.in_the_way(group)) else {
                 continue;
             };
             let c = &group.configuration;
@@ -174,6 +175,16 @@ impl<'a> Turn<'a> {
         members.find(|node| self.lost.contains(node) && self.cluster_state.is_draining(*node))
     }
 
+    /// Finds a lost replica outside the in-sync set, in a group that is too large to get the replacement that it needs.
+    fn in_the_way(&self, group: &GroupEntry) -> Option<NodeId> {
+        let c = &group.configuration;
+        if c.replicas.len() < group.wanted + MORE_AT_MOST || !self.is_short(group) {
+            return None;
+        }
+        let mut replicas = c.replicas.iter().copied();
+        replicas.find(|node| self.lost.contains(node) && !c.is_in_sync(*node))
+    }
+
     /// The lost nodes whose leaderless replicas stay until the nodes return or are drained.
     pub(crate) fn only_copies(&self) -> Option<RebuildBlocked> {
         let needed = self.cluster_state.groups.values().flat_map(|g| self.needed_dead(g));
@@ -188,17 +199,16 @@ impl<'a> Turn<'a> {
         alive.checked_sub(voters.len() / 2 + 1)
     }
 
+    /// Detects a large outage. Operators end the block by starting new nodes, or by draining the dead ones.
     pub(crate) fn too_many_gone(&self) -> Option<RebuildBlocked> {
         let holds = |node: &NodeId| self.loads.get(node).is_some_and(|load| load.replicas > 0);
-        let holders: Vec<NodeId> = self.cluster_state.nodes.keys().copied().filter(holds).collect();
-        let gone = holders
-            .iter()
-            .filter(|node| !self.cluster_state.is_alive(**node))
+        let nodes = self.cluster_state.nodes.iter();
+        let alive = nodes.clone().filter(|(_, node)| node.alive).count();
+        let gone = nodes
+            .filter(|(id, node)| !node.alive && !node.draining && holds(id))
             .count();
-        (gone > 0 && gone * 2 >= holders.len()).then_some(RebuildBlocked::TooManyGone {
-            gone,
-            of: holders.len(),
-        })
+        let of = gone + alive;
+        (gone > 0 && gone >= alive).then_some(RebuildBlocked::TooManyGone { gone, of })
     }
 
     /// Adds a replacement replica to each group that has a replica on a draining or long-dead node. Starts at most
@@ -215,6 +225,7 @@ impl<'a> Turn<'a> {
             .groups
             .iter()
             .filter(|(id, group)| self.is_short(group) && !self.touched.contains(id))
+            .filter(|(_, group)| group.configuration.replicas.len() < group.wanted + MORE_AT_MOST)
             .map(|(id, group)| (living_members(cluster_state, group).count(), *id))
             .collect();
         short.sort_unstable();
@@ -271,7 +282,7 @@ impl<'a> Turn<'a> {
         let able = !group.is_voting() || self.survivable(&voters).is_some();
         let led = able && c.primary.is_some_and(|primary| self.cluster_state.is_alive(primary));
         let has_source = led || (group.is_leaderless() && !voters.is_empty() && self.needed_dead(group).is_empty());
-        has_source && self.staying(group).count() < group.wanted && c.replicas.len() < group.wanted + MORE_AT_MOST
+        has_source && self.staying(group).count() < group.wanted
     }
 
     /// Whether no group is under-replicated and this step changes no group.

@@ -108,6 +108,42 @@ fn nothing_is_rebuilt_while_half_of_the_nodes_are_gone() {
 }
 
 #[test]
+fn groups_recover_from_the_loss_of_most_nodes_once_these_are_replaced() {
+    for (create, wanted) in KINDS.into_iter().flat_map(|create| [(create, 3), (create, 5)]) {
+        let mut world = create(wanted, 0, 3, wanted as usize);
+        for node in 2..=wanted {
+            world.set_alive(node, false);
+            world.add_node(None);
+        }
+        let is_leaderless = world.is_leaderless();
+        for node in world.cluster_state.nodes.values_mut() {
+            node.draining = is_leaderless && !node.alive;
+        }
+        // The forced start.
+        for group in world.cluster_state.groups.values_mut().filter(|_| !is_leaderless) {
+            group.configuration.in_sync.retain(|member| member.node == NodeId(1));
+            group.configuration.primary = Some(NodeId(1));
+        }
+        world.run_for(300);
+        assert!(world.is_whole(), "{:?}", world.cluster_state);
+    }
+}
+
+#[test]
+fn dead_nodes_that_are_draining_do_not_block_rebuilds() {
+    let mut world = World::new(3, 0, 3, 3);
+    world.add_node(None);
+    for node in [2, 3] {
+        world.set_alive(node, false);
+    }
+    world.run_for(100);
+    assert_eq!(world.rebuilds, 0);
+    world.cluster_state.nodes.get_mut(&NodeId(2)).unwrap().draining = true;
+    world.run_for(100);
+    assert_eq!(world.rebuilt, 3);
+}
+
+#[test]
 fn a_group_without_a_spare_node_is_reported_as_blocked() {
     let mut world = World::new(3, 0, 2, 3);
     world.set_alive(3, false);

@@ -206,3 +206,18 @@ async fn a_forced_start_recovers_a_voting_group_without_a_majority() {
     users.put("k", "2").await.unwrap();
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn one_new_node_and_a_drain_make_a_group_writable_after_two_of_three_nodes_are_lost() {
+    let (mut cluster, client, left, gone) = without_majority().await;
+    force_until(&client, left, Result::is_ok).await.unwrap();
+    cluster.add_node(None).await.unwrap();
+    for node in gone {
+        client.admin().drain_node(node).await.unwrap();
+    }
+    until("two voters", &client, |group| group.in_sync.len() == 2).await;
+    let users = client.keyspace("users");
+    assert_eq!(users.get("k").await.unwrap().value.unwrap().value, "1");
+    users.put("k", "2").await.unwrap();
+    cluster.stop().await;
+}

@@ -277,7 +277,14 @@ impl World {
                 true => left.len() >= entry.wanted && alive * 2 > left.len(),
                 false => alive >= entry.wanted || (is_forced && alive > 0),
             };
-            assert!(enough, "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive");
+            // A dead replica outside the in-sync set may make room for its replacement.
+            let makes_room = c.replicas.len() == entry.wanted + 2
+                && removed.iter().all(|n| is_dead(n) && !c.is_in_sync(**n))
+                && c.primary.is_some_and(|primary| !is_dead(&primary));
+            assert!(
+                enough || makes_room,
+                "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive"
+            );
             assert!(removed.iter().all(|n| Some(**n) != c.primary), "{effect:?}");
         }
         for node in entry.placed.iter().filter(|n| !placed.contains(n)) {
