@@ -66,6 +66,8 @@ pub struct MoveInfo {
     pub rate_limit: Option<u64>,
     /// Why the move makes no progress. `None` while it does.
     pub waiting: Option<String>,
+    /// For how long the move has been waiting. `None` if it makes progress, or if no node knows the time.
+    pub waiting_for: Option<Duration>,
 }
 
 /// How long batches of slots were unavailable.
@@ -134,6 +136,7 @@ fn report(wire: v1::list_moves_response::Report) -> ScaleReport {
         phase: one.phase,
         driver: known_node(one.driver),
         rate_limit: one.rate_limit,
+        waiting_for: one.waiting_ms.map(Duration::from_millis),
         waiting: Some(one.waiting).filter(|reason| !reason.is_empty()),
     });
     let pauses = wire.pauses.unwrap_or_default();

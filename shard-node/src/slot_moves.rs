@@ -11,7 +11,7 @@ use fulcrum_common::routing::{GroupClient, RoutingTable};
 use fulcrum_common::{Clock, ClusterStore, Keyspace};
 use fulcrum_slot_move::{CALL_TIMEOUT, Driver, Effect, Input, Progress, Settings};
 use fulcrum_types::{
-    Answer, KeyspaceId, Mono, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
+    Answer, KeyspaceId, MoveAssignment, MoveChange, MoveId, MoveOperation, NodeId, Operation, Participant,
     RequestError, SlotMove,
 };
 use std::collections::BTreeMap;
@@ -135,7 +135,7 @@ impl MoveRunner {
             keyspace: keyspace.id,
             id,
             driver: Driver::new(random_u64().max(1), assignment, settings),
-            waiting_since: None,
+            logged: Duration::ZERO,
         };
         RunningDriver {
             id,
@@ -157,8 +157,8 @@ struct DriverTask {
     keyspace: KeyspaceId,
     id: MoveId,
     driver: Driver,
-    /// When the move stopped making progress, or when that was last logged.
-    waiting_since: Option<Mono>,
+    /// For how long the move had been waiting when that was last logged.
+    logged: Duration,
 }
 
 impl DriverTask {
@@ -172,7 +172,7 @@ impl DriverTask {
             let now = self.runner.clock.now().mono;
             let effect = self.driver.step(now, input);
             self.report();
-            self.log_waiting(now);
+            self.log_waiting();
             input = match effect {
                 Effect::Call { to: group, operation } => {
                     let keyspace = self.keyspace;
@@ -242,15 +242,16 @@ impl DriverTask {
         self.runner.show_drivers(&reports);
     }
 
-    fn log_waiting(&mut self, now: Mono) {
-        let Some(reason) = &self.driver.progress().waiting else {
-            self.waiting_since = None;
+    fn log_waiting(&mut self) {
+        let progress = self.driver.progress();
+        let Some(reason) = &progress.waiting else {
+            self.logged = Duration::ZERO;
             return;
         };
-        if now.since(*self.waiting_since.get_or_insert(now)) >= LOG_WAITING_EVERY {
-            self.waiting_since = Some(now);
-            let (keyspace, id) = (self.keyspace, self.id);
-            tracing::warn!(%keyspace, %id, reason, "a slot move is waiting; retrying (see `fulcrum move list`)");
+        if progress.waiting_for >= self.logged + LOG_WAITING_EVERY {
+            self.logged = progress.waiting_for;
+            let (keyspace, id, seconds) = (self.keyspace, self.id, self.logged.as_secs());
+            tracing::warn!(%keyspace, %id, reason, seconds, "a slot move is waiting; retrying (see `fulcrum move list`)");
         }
     }
 }

@@ -230,10 +230,7 @@ pub(super) fn summary(report: &ScaleReport) -> String {
 fn progress(report: &ScaleReport) -> String {
     let mut line = format!("{} % done", (report.done * 100.0).floor());
     if let Some(left) = report.time_left {
-        line += &match left.as_secs() + 1 {
-            seconds @ ..120 => format!(", about {seconds} s left"),
-            seconds => format!(", about {} min left", seconds / 60),
-        };
+        line += &format!(", about {} left", whole_time(left.as_secs() + 1));
     }
     if let Some(current) = report.moves.first() {
         line += &format!("; {} to {}: {}", current.from, current.to, state(current));
@@ -241,9 +238,19 @@ fn progress(report: &ScaleReport) -> String {
     line
 }
 
+fn whole_time(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        _ => format!("{} min", seconds / 60),
+    }
+}
+
 fn state(one: &MoveInfo) -> String {
     match (&one.waiting, one.rate_limit) {
-        (Some(reason), _) => format!("waiting: {reason}"),
+        (Some(reason), _) => match one.waiting_for {
+            Some(time) => format!("waiting for {}: {reason}", whole_time(time.as_secs())),
+            None => format!("waiting: {reason}"),
+        },
         (None, Some(limit)) => format!("{} at up to {}/s", one.phase, bytes(limit)),
         (None, None) => one.phase.clone(),
     }
@@ -290,6 +297,7 @@ pub(super) fn as_json(report: &ScaleReport) -> Value {
             "driver": one.driver.map(|node| node.0),
             "rate_limit_bytes": one.rate_limit,
             "waiting": one.waiting,
+            "waiting_ms": one.waiting_for.map(|time| micros(time) / 1000),
         })
     });
     let mut all = scale_json(&report.scale);
@@ -328,6 +336,7 @@ mod tests {
             slots_moved: 32,
             driver: Some(NodeId(2)),
             waiting: Some("locks".into()),
+            waiting_for: Some(Duration::from_secs(12)),
             ..queued.clone()
         };
         let report = ScaleReport {
@@ -340,7 +349,7 @@ mod tests {
         let shown = render(&[report], Paint::plain());
         let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
-            shown.contains("a move-4 g1 g3 32/256 n2 waiting: locks a - g1 g3 0/256 - queued"),
+            shown.contains("a move-4 g1 g3 32/256 n2 waiting for 12 s: locks a - g1 g3 0/256 - queued"),
             "{shown}"
         );
         assert!(shown.contains("25 % done, about 3 min left; g1 to g3"), "{shown}");

@@ -1,7 +1,7 @@
 //! Encoding of the requests and responses of slot moves.
 
 use super::log::{get_position, put_position};
-use super::{Decoder, Malformed, get_option, put_bytes, put_option, put_varint};
+use super::{Decoder, Malformed, get_option, put_bytes, put_option, put_signed, put_varint};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_types::{
     Adoption, GroupId, Index, MoveAnswer, MoveId, MoveOperation, MovePage, MoveRequest, MoveState, MoveStep,
@@ -108,6 +108,7 @@ fn put_page(buffer: &mut BytesMut, page: &MovePage) {
         put_varint(buffer, number.into());
     }
     put_optional_bytes(buffer, page.next.as_ref());
+    put_signed(buffer, page.shift_ms);
 }
 
 fn get_page(decoder: &mut Decoder) -> Result<MovePage, Malformed> {
@@ -119,6 +120,7 @@ fn get_page(decoder: &mut Decoder) -> Result<MovePage, Malformed> {
         examined: get_u32(decoder)?,
         cost: get_u32(decoder)?,
         next: get_option(decoder, Decoder::bytes)?,
+        shift_ms: decoder.signed()?,
     })
 }
 
@@ -143,12 +145,14 @@ fn put_pull(buffer: &mut BytesMut, pull: &Pull) {
         Pull::Changes {
             slots,
             keys_after,
+            keys_through,
             markers_after,
             resume,
         } => {
             buffer.put_u8(request::PULL_CHANGES);
             put_slots(buffer, slots);
             put_varint(buffer, keys_after.0);
+            put_varint(buffer, keys_through.0);
             put_varint(buffer, markers_after.0);
             put_bytes(buffer, resume);
         }
@@ -223,6 +227,7 @@ pub fn get_operation(decoder: &mut Decoder) -> Result<MoveOperation, Malformed> 
         request::PULL_CHANGES => Pull::Changes {
             slots: get_slots(decoder)?,
             keys_after: Version(decoder.varint()?),
+            keys_through: Version(decoder.varint()?),
             markers_after: Index(decoder.varint()?),
             resume: decoder.bytes()?,
         },
@@ -286,16 +291,18 @@ pub fn put_answer(buffer: &mut BytesMut, answer: &MoveAnswer) {
     put_option(buffer, answer.write_latency, |buffer, latency| {
         put_varint(buffer, u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
     });
+    put_varint(buffer, answer.added);
+    put_option(buffer, answer.time, |buffer, time| put_varint(buffer, time.0));
     match &answer.state {
         MoveState::Source {
             begun,
-            time,
+            is_swept,
             owned,
             seal,
         } => {
             buffer.put_u8(state::SOURCE);
             put_position(buffer, *begun);
-            put_varint(buffer, time.0);
+            buffer.put_u8((*is_swept).into());
             put_slots(buffer, owned);
             put_option(buffer, seal.as_ref(), put_seal);
         }
@@ -328,10 +335,12 @@ pub fn put_answer(buffer: &mut BytesMut, answer: &MoveAnswer) {
 /// Reads a response written by [`put_answer`].
 pub fn get_answer(decoder: &mut Decoder) -> Result<MoveAnswer, Malformed> {
     let write_latency = get_option(decoder, Decoder::varint)?.map(Duration::from_micros);
+    let added = decoder.varint()?;
+    let time = get_option(decoder, Decoder::varint)?.map(ReplicatedTime);
     let state = match decoder.u8()? {
         state::SOURCE => MoveState::Source {
             begun: get_position(decoder)?,
-            time: ReplicatedTime(decoder.varint()?),
+            is_swept: decoder.flag()?,
             owned: get_slots(decoder)?,
             seal: get_option(decoder, get_seal)?,
         },
@@ -349,7 +358,12 @@ pub fn get_answer(decoder: &mut Decoder) -> Result<MoveAnswer, Malformed> {
         state::NOT_BEGUN => MoveState::NotBegun,
         other => return Err(Malformed::Tag(other)),
     };
-    Ok(MoveAnswer { state, write_latency })
+    Ok(MoveAnswer {
+        state,
+        write_latency,
+        added,
+        time,
+    })
 }
 
 /// Writes a change of ownership.

@@ -46,7 +46,7 @@ pub struct Seal {
     pub slots: SlotSet,
     /// Position of the entry that sealed them.
     pub position: LogPosition,
-    /// Replicated time of that entry.
+    /// The time by which the source has expired client ids and transaction ids. It is at least the time of that entry.
     pub time: ReplicatedTime,
     /// No key of the source had a higher version at that entry.
     pub version: Version,
@@ -208,7 +208,7 @@ pub enum MoveStep {
 /// What a driver reads at the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pull {
-    /// Values and tombstones of all moving slots, in key order.
+    /// Values and tombstones of all moving slots, in key order. May omit keys that [`Pull::Changes`] returns.
     Copy {
         /// The first key to examine.
         start: Bytes,
@@ -219,6 +219,8 @@ pub enum Pull {
         slots: SlotSet,
         /// Omits keys whose last change has this version or a lower one.
         keys_after: Version,
+        /// Omits keys whose last change has a higher version. A pass would otherwise follow the writes of clients.
+        keys_through: Version,
         /// Omits retry outcomes and transaction markers that last changed at this index or earlier.
         markers_after: Index,
         /// [`MovePage::next`] of the previous page. Empty for the first page.
@@ -243,6 +245,9 @@ pub struct MovePage {
     pub cost: u32,
     /// Where the next page starts. `None` for the last page.
     pub next: Option<Bytes>,
+    /// How far the destination's replicated time is ahead of the source's, in milliseconds. The driver sets it. The
+    /// destination adds it to each expiry time, so that values keep their remaining time to live.
+    pub shift_ms: i64,
 }
 
 /// A group's response to a [`MoveOperation`].
@@ -252,6 +257,10 @@ pub struct MoveAnswer {
     pub state: MoveState,
     /// 90th percentile of the latency of recent client writes at the primary's node. `None` if there were too few.
     pub write_latency: Option<Duration>,
+    /// The total [`MovePage::cost`] of the keys that clients have created at this replica. Only its growth counts.
+    pub added: u64,
+    /// The group's replicated time while it handled the request. `None` in a leaderless group.
+    pub time: Option<ReplicatedTime>,
 }
 
 /// The state of a move in one group.
@@ -262,8 +271,8 @@ pub enum MoveState {
     Source {
         /// Position of `Begin`.
         begun: LogPosition,
-        /// The group's replicated time.
-        time: ReplicatedTime,
+        /// Whether the group has removed every value that a read can have found expired.
+        is_swept: bool,
         /// The slots that the group owns, including sealed ones.
         owned: SlotSet,
         /// The current seal.
@@ -273,7 +282,7 @@ pub enum MoveState {
     Destination {
         /// The `begun` with which the move was opened.
         begun: LogPosition,
-        /// The group's replicated time.
+        /// Every imported value that expires by this time of the source has expired here, too.
         time: ReplicatedTime,
         /// The key at which the copy continues. `None` if the copy is complete.
         copy_start: Option<Bytes>,

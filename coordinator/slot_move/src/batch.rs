@@ -7,6 +7,8 @@ use fulcrum_types::{Index, Mono, MovePage, Seal, SlotSet, Version};
 const FEW_KEYS: u32 = 1_000;
 /// The driver seals a batch after this many passes, even if clients write faster than it catches up.
 const PASSES_MAX: u32 = 8;
+/// The size of a page doubles after this many pages of a batch, so that a pass overtakes the new retry outcomes.
+const PAGES_PER_DOUBLING: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -31,6 +33,13 @@ pub(crate) struct Batch {
     pub(crate) keys_after: Version,
     pub(crate) pass: Pass,
     passes: u32,
+    pages: u32,
+    /// The cost of the last complete pass.
+    last_cost: u64,
+    /// Whether the source had removed all expired values when it sealed the slots.
+    pub(crate) is_swept: bool,
+    /// When the driver last asked the cluster map to seal the slots. `None` if it must ask again.
+    pub(crate) sealed_in_map: Option<Mono>,
     /// Whether the driver has checked for this batch that the metadata store responds.
     pub(crate) checked_store: bool,
 }
@@ -41,6 +50,7 @@ pub(crate) struct Pass {
     pub(crate) resume: Bytes,
     /// `settled` and `read_at` of the first page. The pass is only certain to contain the changes up to that page.
     start: Option<(Version, Index)>,
+    cost: u64,
 }
 
 /// A complete pass.
@@ -59,22 +69,43 @@ impl Batch {
             keys_after: Version::default(),
             pass: Pass::default(),
             passes: 0,
+            pages: 0,
+            last_cost: u64::MAX,
+            is_swept: false,
+            sealed_in_map: None,
             checked_store: false,
         }
+    }
+
+    /// The highest version that the next page may contain. The next pass copies the later changes. A sealed batch has
+    /// no next pass.
+    pub(crate) fn keys_through(&self) -> Version {
+        let start = self.pass.start.filter(|_| self.stage == Stage::CatchingUp);
+        start.map_or(Version(u64::MAX), |(settled, _)| settled)
+    }
+
+    /// The budget of the next page, if the throttle allows `allowed`. It is at most `most`.
+    pub(crate) fn budget(&self, allowed: u32, most: u32) -> u32 {
+        let factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
+        allowed.saturating_mul(factor).min(most)
     }
 
     /// Records that the destination has stored a page. Returns the pass if this was its last page.
     pub(crate) fn imported(&mut self, page: &MovePage) -> Option<PassEnd> {
         let is_first = self.pass.start.is_none();
         let (settled, through) = *self.pass.start.get_or_insert((page.settled, page.read_at.index));
+        self.pages = self.pages.saturating_add(1);
+        self.pass.cost += u64::from(page.cost);
         if let Some(next) = &page.next {
             self.pass.resume = next.clone();
             return None;
         }
-        self.pass = Pass::default();
+        let cost = std::mem::take(&mut self.pass).cost;
+        // If clients write faster than the driver copies, each further pass only makes the pause longer.
+        let is_growing = cost > std::mem::replace(&mut self.last_cost, cost);
         self.keys_after = settled;
         self.passes += 1;
-        let is_close = (is_first && page.keys < FEW_KEYS) || self.passes >= PASSES_MAX;
+        let is_close = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
         Some(PassEnd { through, is_close })
     }
 }

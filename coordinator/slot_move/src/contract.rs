@@ -87,4 +87,6 @@ pub struct Progress {
     pub rate_limit: Option<u64>,
     /// Why the move makes no progress. `None` while it does.
     pub waiting: Option<String>,
+    /// For how long the move has made no progress, whatever the reasons were.
+    pub waiting_for: Duration,
 }

@@ -3,6 +3,7 @@
 use crate::batch::{Batch, Stage};
 use crate::contract::{Effect, Input, Phase, Progress};
 use crate::throttle::{Throttle, WINDOW};
+use crate::times::Reading;
 use bytes::Bytes;
 use fulcrum_types::{
     Adoption, Epoch, GroupId, Index, LogPosition, Mono, MoveAssignment, MoveChange, MoveOperation, MovePage,
@@ -80,6 +81,10 @@ pub struct Driver {
     pub(crate) adoption: Option<(u64, Adoption)>,
     /// Whether a group has lost a part of this move, for example by a forced start.
     pub(crate) is_broken: bool,
+    /// The last reading of the destination's replicated time.
+    pub(crate) destination_time: Option<Reading>,
+    /// Whether that time has jumped. The imported values may then have expired early, so the move must start again.
+    pub(crate) has_time_jumped: bool,
     /// The groups that have applied `End`.
     pub(crate) ended: BTreeSet<GroupId>,
     /// The groups that must delete keys before the move can continue.
@@ -104,6 +109,8 @@ pub struct Driver {
     pub(crate) sealed_since: Option<(u64, Mono)>,
     pub(crate) pauses: Vec<Duration>,
     pub(crate) progress: Progress,
+    /// When the driver returned the first effect that has failed since the last progress.
+    waiting_since: Option<Mono>,
 }
 
 impl Driver {
@@ -124,6 +131,8 @@ impl Driver {
             spent_round: None,
             adoption: None,
             is_broken: false,
+            destination_time: None,
+            has_time_jumped: false,
             ended: BTreeSet::new(),
             purging: BTreeSet::new(),
             pulled: None,
@@ -138,6 +147,7 @@ impl Driver {
             sealed_since: None,
             pauses: Vec::new(),
             progress: Progress::default(),
+            waiting_since: None,
         }
     }
 
@@ -162,6 +172,7 @@ impl Driver {
 
     /// Handles the result of the previous effect, and returns the next effect.
     pub fn step(&mut self, now: Mono, input: Input) -> Effect {
+        let began = self.pending.as_ref().map_or(now, |(_, began)| *began);
         match (self.pending.take(), input) {
             (_, Input::Stored(None)) => return Effect::Done,
             (_, Input::Stored(Some(assignment))) => self.on_stored(now, assignment),
@@ -179,6 +190,8 @@ impl Driver {
             rest => Effect::Sleep(rest),
         };
         self.progress.rate_limit = self.throttle.limit();
+        self.waiting_since = (self.progress.waiting.as_ref()).map(|_| self.waiting_since.unwrap_or(began));
+        self.progress.waiting_for = now.since(self.waiting_since.unwrap_or(now));
         self.pending = Some((effect.clone(), now));
         effect
     }
@@ -213,6 +226,9 @@ impl Driver {
         }
         if let Some(effect) = self.clean(now, is_over) {
             return effect;
+        }
+        if self.has_time_jumped {
+            return self.store(MoveChange::Cancel);
         }
         if self.opens_before_claim() {
             return self.transfer(now);
@@ -266,7 +282,7 @@ impl Driver {
         }
         if let Some(group) = self.purging.first() {
             self.page_began = now;
-            let budget = self.throttle.budget(self.settings.page_bytes);
+            let budget = self.throttle.budget_with_credit(self.settings.page_bytes);
             return Some(self.call(*group, MoveStep::Purge { budget }));
         }
         is_over.then(|| self.store(MoveChange::Finish))
@@ -306,29 +322,38 @@ impl Driver {
             None => {
                 self.page_began = now;
                 let Some(start) = destination.copy_start else {
-                    return self.advance_batch();
+                    return self.advance_batch(now);
                 };
                 self.progress.phase = Phase::Copying;
-                self.pull(Pull::Copy { start }, self.throttle.budget(self.settings.page_bytes))
+                self.pull(
+                    Pull::Copy { start },
+                    self.throttle.budget_with_credit(self.settings.page_bytes),
+                )
             }
         }
     }
 
-    fn advance_batch(&mut self) -> Effect {
+    fn advance_batch(&mut self, now: Mono) -> Effect {
         self.progress.phase = Phase::Switching;
-        let batch = self.batch.take().unwrap_or_else(|| self.next_batch());
+        let mut batch = self.batch.take().unwrap_or_else(|| self.next_batch());
+        batch.renew_seal(now);
+        let most = self.settings.page_bytes;
         let (from, round, slots) = (self.assignment.record.from, self.assignment.record.round, batch.slots);
         let changes = Pull::Changes {
             slots,
             keys_after: batch.keys_after,
+            keys_through: batch.keys_through(),
             markers_after: self.markers_after,
             resume: batch.pass.resume.clone(),
         };
         let effect = match batch.stage {
-            Stage::CatchingUp => self.pull(changes, self.throttle.budget(self.settings.page_bytes)),
-            Stage::Sealing { .. } if self.must_seal_in_map(&batch) => self.store(MoveChange::Seal(Box::new(slots))),
+            Stage::CatchingUp => self.pull(changes, batch.budget(self.throttle.budget(most), most)),
+            Stage::Sealing { .. } if self.must_seal_in_map(&batch) => {
+                batch.sealed_in_map = Some(now);
+                self.store(MoveChange::Seal(Box::new(slots)))
+            }
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
-            Stage::Sealed(_) => self.pull(changes, self.settings.page_bytes),
+            Stage::Sealed(_) => self.pull(changes, most),
             Stage::Closing(_) => self.call(self.assignment.record.to, MoveStep::Seal { round, slots }),
             Stage::Deciding(seal) => self.decide(seal),
         };

@@ -7,12 +7,15 @@
 use crate::batch::{Batch, Stage};
 use crate::contract::Effect;
 use crate::driver::{Driver, Settings};
-use fulcrum_types::{MoveAssignment, MoveChange, SlotMove};
+use fulcrum_types::{Mono, MoveAssignment, MoveChange, SlotMove};
+use std::time::Duration;
 
 /// Page size for leaderless groups. The destination turns each key of a page into a write of its own.
 const LEADERLESS_PAGE_BYTES: u32 = 256 << 10;
 /// Batch size for leaderless groups. Each batch waits for all replicas and can change the cluster map twice.
 const LEADERLESS_BATCH_SLOTS: usize = 64;
+/// Routers end a seal in the cluster map after 3 s. The driver renews it after this time if the last pass is not over.
+const RENEW_SEAL_AFTER: Duration = Duration::from_secs(1);
 
 impl Settings {
     /// Returns the default settings for a move.
@@ -27,6 +30,19 @@ impl Settings {
 }
 
 impl Batch {
+    /// Goes back to sealing if the seal in the cluster map is old. The slots stay sealed, and the pass continues.
+    pub(crate) fn renew_seal(&mut self, now: Mono) {
+        if matches!(self.stage, Stage::Sealed(_))
+            && !self.pass.resume.is_empty()
+            && self
+                .sealed_in_map
+                .take_if(|at| now.since(*at) >= RENEW_SEAL_AFTER)
+                .is_some()
+        {
+            self.stage = Stage::Sealing { since: now };
+        }
+    }
+
     /// Whether `record` holds the seal that the driver `driver` has requested for this batch.
     pub(crate) fn is_sealed_by(&self, record: &SlotMove, driver: u64) -> bool {
         self.stage != Stage::CatchingUp && record.sealed == self.slots && record.driver == driver
@@ -52,6 +68,7 @@ impl Driver {
 
     /// Whether the cluster map must seal the batch before the source can confirm the seal.
     pub(crate) fn must_seal_in_map(&self, batch: &Batch) -> bool {
-        self.assignment.is_leaderless && !batch.is_sealed_by(&self.assignment.record, self.id)
+        let is_sealed = batch.sealed_in_map.is_some() && batch.is_sealed_by(&self.assignment.record, self.id);
+        self.assignment.is_leaderless && !is_sealed
     }
 }

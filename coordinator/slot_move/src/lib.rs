@@ -17,6 +17,7 @@ mod responses;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod times;
 
 pub use contract::{CALL_TIMEOUT, Effect, Input, Phase, Progress};
 pub use driver::{Driver, Settings};

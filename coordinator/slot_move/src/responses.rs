@@ -2,6 +2,7 @@
 
 use crate::batch::{Pass, Stage};
 use crate::driver::{Destination, Driver, PulledPage, Source};
+use crate::times::{Reading, TOLERANCE};
 use fulcrum_types::{
     GroupId, Index, Mono, MoveAnswer, MoveAssignment, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime,
     RequestError, Seal, Version,
@@ -17,8 +18,6 @@ const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// Before a seal, the metadata store must have responded within this time. Slots that were sealed while the store is
 /// down would be unavailable until it returns.
 const STORE_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// How long sealed slots may wait for the destination's replicated time to reach the source's.
-const TIME_LAG_MAX: Duration = Duration::from_secs(1);
 /// Pause after a batch while clients write. Each decision makes all processes load a new cluster map.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
@@ -60,9 +59,39 @@ impl Driver {
             Err(error) => return self.on_error(group, &error),
         };
         self.throttle.observe(group, answer.write_latency);
+        if matches!(
+            request,
+            MoveRequest::Pull { .. } | MoveRequest::Step(MoveStep::Purge { .. })
+        ) {
+            self.throttle.observe_added(group, answer.added);
+        }
+        let reading = answer.time.map(|time| Reading {
+            time,
+            sent,
+            received: now,
+        });
+        if let Some(reading) = reading.filter(|_| group == self.assignment.record.to) {
+            let earlier = self.destination_time.replace(reading);
+            self.has_time_jumped |= earlier.is_some_and(|earlier| reading.has_jumped_since(earlier));
+        }
         match (request, answer.state) {
-            (MoveRequest::Pull { pull, .. }, MoveState::Page(page)) => self.on_page(pull, page),
-            (MoveRequest::Step(step), MoveState::Source { begun, owned, seal, .. }) => {
+            (MoveRequest::Pull { pull, .. }, MoveState::Page(page)) => {
+                let times = reading.zip(self.destination_time);
+                let shift_ms = times.map_or(0, |(source, destination)| source.shift_to(destination));
+                self.on_page(pull, MovePage { shift_ms, ..page });
+            }
+            (
+                MoveRequest::Step(step),
+                MoveState::Source {
+                    begun,
+                    is_swept,
+                    owned,
+                    seal,
+                },
+            ) => {
+                if let (MoveStep::Seal { .. }, Some(batch)) = (&step, &mut self.batch) {
+                    batch.is_swept = is_swept;
+                }
                 self.is_broken |= self.source.is_some_and(|known| known.begun != begun);
                 self.source = Some(Source { begun, owned });
                 self.on_source(now, sent, &step, seal);
@@ -139,8 +168,10 @@ impl Driver {
         };
         match (seal, batch.stage) {
             (Some(seal), _) => {
-                (batch.stage, batch.pass) = (Stage::Sealed(seal), Pass::default());
-                self.sealed_since = Some((seal.round, sent));
+                batch.stage = Stage::Sealed(seal);
+                // Only a renewed seal interrupts a pass.
+                let renewed = self.sealed_since.filter(|_| !batch.pass.resume.is_empty());
+                self.sealed_since = Some((seal.round, renewed.map_or(sent, |(_, since)| since)));
             }
             (None, Stage::Sealing { since }) if now.since(since) < LOCK_WAIT => self.rest = LOCK_PAUSE,
             (None, _) => {
@@ -243,15 +274,22 @@ impl Driver {
         }
     }
 
-    /// Decides the batch once the destination's time has reached the seal's. Earlier, the destination would show values
-    /// and accept retries that have expired at the source.
+    /// Decides the batch once no value that has expired at the source can reappear. Either the destination's time has
+    /// reached the seal's, or the source has replaced these values by tombstones.
     fn on_caught_up(&mut self, seal: Seal, time: ReplicatedTime) {
-        let lag = Duration::from_millis(seal.time.0.saturating_sub(time.0));
-        if lag > TIME_LAG_MAX {
-            return self.abandon_batch(format!(
-                "the replicated time of the destination is {} ms behind the source; check the clocks of their nodes",
-                lag.as_millis()
-            ));
+        let mut lag = Duration::from_millis(seal.time.0.saturating_sub(time.0));
+        if lag > TOLERANCE {
+            if !self.batch.as_ref().is_some_and(|batch| batch.is_swept) {
+                let advice = match self.assignment.is_leaderless {
+                    true => "correct the clocks of their nodes",
+                    false => "the source must first remove its expired values",
+                };
+                let lag = lag.as_millis();
+                return self.abandon_batch(format!(
+                    "the destination's time is {lag} ms behind the source's; {advice}"
+                ));
+            }
+            lag = Duration::ZERO;
         }
         self.rest = lag;
         if let Some(batch) = self.batch.as_mut().filter(|_| lag.is_zero()) {

@@ -18,6 +18,7 @@ struct World {
     owned: SlotSet,
     is_copied: bool,
     is_locked: bool,
+    is_swept: bool,
     destination_lag_ms: u64,
 }
 
@@ -45,6 +46,7 @@ impl World {
             owned: SlotSet::ALL,
             is_copied: false,
             is_locked: false,
+            is_swept: false,
             destination_lag_ms: 0,
         }
     }
@@ -101,6 +103,10 @@ impl World {
                 Input::Answered(Ok(MoveAnswer {
                     state,
                     write_latency: None,
+                    added: 0,
+                    time: Some(ReplicatedTime(
+                        10_000 - if to == SOURCE { 0 } else { self.destination_lag_ms },
+                    )),
                 }))
             }
             Effect::Store { round, change } => self.change(round, change),
@@ -152,7 +158,7 @@ impl World {
         match group {
             SOURCE => MoveState::Source {
                 begun,
-                time,
+                is_swept: self.is_swept,
                 owned: self.owned,
                 seal,
             },
@@ -243,7 +249,7 @@ fn a_new_driver_completes_a_decided_batch_first() {
 }
 
 #[test]
-fn locks_and_a_lagging_clock_postpone_a_batch() {
+fn locks_and_expired_values_at_a_source_that_is_ahead_postpone_a_batch() {
     let mut world = World::new(false);
     world.is_locked = true;
     world.run_until("seal");
@@ -258,6 +264,24 @@ fn locks_and_a_lagging_clock_postpone_a_batch() {
             .as_ref()
             .is_some_and(|reason| reason.contains("5000 ms"))
     );
+    world.run_until("pull");
+    let waited = world.driver.progress().waiting_for;
+    assert!(
+        waited >= Duration::from_secs(2),
+        "both reasons count, but the move has waited {waited:?}"
+    );
+    world.is_swept = true;
+    world.run_until("end");
+    assert_eq!(world.driver.progress().waiting_for, Duration::ZERO);
+}
+
+#[test]
+fn a_move_starts_again_if_the_time_of_its_destination_jumps() {
+    let mut world = World::new(false);
+    world.destination_lag_ms = 5_000;
+    world.run_until("import");
+    world.destination_lag_ms = 0;
+    assert_eq!(world.run_until("done"), "import CANCEL end purge FINISH");
 }
 
 #[test]
@@ -267,6 +291,8 @@ fn a_move_is_cancelled_if_a_group_has_lost_it() {
     world.give(Input::Answered(Ok(MoveAnswer {
         state: MoveState::NotBegun,
         write_latency: None,
+        added: 0,
+        time: None,
     })));
     assert_eq!(world.run_until("done"), "CANCEL end purge FINISH");
 }

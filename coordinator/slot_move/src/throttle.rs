@@ -1,6 +1,9 @@
 //! Limits the rate of a move by its effect on client writes: additive increase, multiplicative decrease.
 //!
 //! Rates are in bytes of `MovePage::cost` per second. A move runs without a limit while no client writes.
+//!
+//! Keys that clients create make the copy and the purge longer. Their cost is a **credit**, which the move spends in
+//! addition to its rate. Appends would otherwise stay ahead of the move forever.
 
 use fulcrum_types::{GroupId, Mono};
 use std::collections::BTreeMap;
@@ -15,6 +18,8 @@ const TOLERATED_PERCENT: u32 = 130;
 const PAGES_PER_SECOND: u64 = 100;
 /// At low rates, pages become rarer instead of smaller than this, because each page costs a commit.
 const PAGE_MIN: u32 = 40 * 1024;
+/// Limits the burst after a move has waited.
+const CREDIT_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Throttle {
@@ -26,6 +31,9 @@ pub(crate) struct Throttle {
     baseline: BTreeMap<GroupId, Duration>,
     /// The last latency of each group whose node has client writes.
     latest: BTreeMap<GroupId, Duration>,
+    /// The last `MoveAnswer::added` of each group.
+    added: BTreeMap<GroupId, u64>,
+    credit: u64,
 }
 
 impl Throttle {
@@ -37,6 +45,8 @@ impl Throttle {
             adjusted_at: Mono::default(),
             baseline: BTreeMap::new(),
             latest: BTreeMap::new(),
+            added: BTreeMap::new(),
+            credit: 0,
         }
     }
 
@@ -48,6 +58,12 @@ impl Throttle {
         };
         self.baseline.entry(group).or_insert(latency);
         self.latest.insert(group, latency);
+    }
+
+    /// Records the `MoveAnswer::added` of a group that the move reads.
+    pub(crate) fn observe_added(&mut self, group: GroupId, added: u64) {
+        let growth = added.saturating_sub(self.added.insert(group, added).unwrap_or(added));
+        self.credit = self.credit.saturating_add(growth).min(CREDIT_MAX);
     }
 
     /// The current limit, or `None` while no client writes.
@@ -63,13 +79,21 @@ impl Throttle {
         limited.map_or(most, |limited| limited.max(PAGE_MIN)).min(most)
     }
 
+    /// Like [`Self::budget`], for a page of the copy or the purge.
+    pub(crate) fn budget_with_credit(&self, most: u32) -> u32 {
+        let credit = u32::try_from(self.credit).unwrap_or(most);
+        self.budget(most).saturating_add(credit).min(most)
+    }
+
     /// Returns how long to wait after a page that had this cost and was begun at `began`.
     pub(crate) fn pause_after(&mut self, now: Mono, began: Mono, cost: u32) -> Duration {
         if self.limit().is_none() {
             return Duration::ZERO;
         }
         self.adjust(now);
-        let allowed = Duration::from_micros(u64::from(cost) * 1_000_000 / self.rate);
+        let paid = self.credit.min(cost.into());
+        self.credit -= paid;
+        let allowed = Duration::from_micros((u64::from(cost) - paid) * 1_000_000 / self.rate);
         allowed.saturating_sub(now.since(began))
     }
 
@@ -92,6 +116,18 @@ impl Throttle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_keys_enlarge_pages_and_shorten_pauses_by_their_cost() {
+        let (mut throttle, now) = (Throttle::new(1 << 20), Mono::default());
+        throttle.observe(GroupId(1), Some(Duration::from_millis(1)));
+        throttle.observe_added(GroupId(1), 7 << 20);
+        assert_eq!(throttle.budget_with_credit(4 << 20), PAGE_MIN, "only growth counts");
+        throttle.observe_added(GroupId(1), 8 << 20);
+        assert_eq!(throttle.budget_with_credit(4 << 20), PAGE_MIN + (1 << 20));
+        assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::ZERO);
+        assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::from_secs(1));
+    }
 
     #[test]
     fn the_rate_rises_while_writes_stay_fast_and_halves_when_either_group_slows_down() {

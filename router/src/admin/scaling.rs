@@ -155,22 +155,39 @@ fn describe_current(
     "starting".clone_into(&mut line.phase);
     let Some((node, Ok(status))) = view.driver_of(keyspace).and_then(|node| answers.get_key_value(&node)) else {
         line.waiting = match keyspace.is_leaderless() {
-            true => "the node of the move's driver does not respond".to_owned(),
+            true => format!("the first replica of the source {} does not respond", record.from),
             false => format!("the source {} has no primary that responds", record.from),
         };
+        line.waiting_ms = driver_silence_ms(view, keyspace, record.from, answers);
         return 0.0;
     };
     let share = status.scales.iter().find(|share| share.keyspace == keyspace.id.0);
     let driver = share.and_then(|share| share.driver.as_ref());
     let Some(driver) = driver.filter(|driver| driver.move_id == record.id.0) else {
+        line.waiting = format!("{node} has not started the driver; it needs the current map and the metadata store");
         return 0.0;
     };
     line.driver = node.0;
     line.phase.clone_from(&driver.phase);
     line.rate_limit = driver.rate_limit;
     line.waiting.clone_from(&driver.waiting);
+    line.waiting_ms = driver.waiting_ms;
     let keys = replicas_of(answers, record.from).map(|replica| replica.keys).max();
     (driver.examined as f64 / keys.unwrap_or(0).max(1) as f64).min(1.0)
+}
+
+/// For how long the replicas of the source have not heard from the node that must drive the move.
+fn driver_silence_ms(view: &RoutingView, keyspace: &Keyspace, source: GroupId, answers: &Answers) -> Option<u64> {
+    let replicas = replicas_of(answers, source);
+    if !keyspace.is_leaderless() {
+        return replicas.filter_map(|replica| Some(replica.staleness_us? / 1000)).min();
+    }
+    let driver = view.driver_of(keyspace)?;
+    let peers = replicas.flat_map(|replica| &replica.peers);
+    peers
+        .filter(|peer| peer.node == driver.0)
+        .map(|peer| peer.silent_ms)
+        .min()
 }
 
 /// Estimates the share of a scale's work that is done. Each move counts in proportion to its slots.
@@ -223,6 +240,7 @@ mod tests {
             replicas: vec![Replica {
                 group: 1,
                 keys: 1000,
+                staleness_us: Some(8_000_000),
                 ..Replica::default()
             }],
             scales: vec![node::Scale {
@@ -253,5 +271,6 @@ mod tests {
         answers.insert(node, Err("refused".into()));
         let shown = report(&view, keyspace, &answers, 3000).unwrap();
         assert!(shown.moves[0].waiting.contains("g1 has no primary") && shown.time_left_ms.is_none());
+        assert_eq!(shown.moves[0].waiting_ms, Some(8_000));
     }
 }

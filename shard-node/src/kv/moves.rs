@@ -9,8 +9,8 @@
 use super::KeyValueService;
 use super::read_table::{Read, ReadKind, TransactionRead};
 use super::transactions::{Arrival, invalid};
-use crate::kv::state_machine::{ApplyOutcome, Command, check_records};
-use crate::log::ReplicaFault;
+use crate::kv::state_machine::{ApplyOutcome, Command, StateMachine, check_records};
+use crate::log::{ReplicaFault, ReplicatedLog};
 use crate::node::NodeContext;
 use crate::storage::Durability;
 use fulcrum_common::record::command::encode_move;
@@ -23,10 +23,20 @@ use std::time::Duration;
 /// Time between two attempts to repair a group's record of its slots.
 const REPAIR_EVERY: Duration = Duration::from_secs(1);
 
-/// Adds the node's write latency to the state of a move. The driver throttles the move by that latency.
-pub(super) fn move_answer(node: &NodeContext, now: Mono, state: MoveState) -> Answer {
-    let write_latency = node.write_latencies.p90(now);
-    Answer::Move(Box::new(MoveAnswer { state, write_latency }))
+/// Adds what the driver needs to throttle the move and to compare the times of both groups.
+pub(super) fn move_answer(
+    node: &NodeContext,
+    log: &ReplicatedLog,
+    machine: &StateMachine,
+    now: Mono,
+    state: MoveState,
+) -> Answer {
+    Answer::Move(Box::new(MoveAnswer {
+        state,
+        write_latency: node.write_latencies.p90(now),
+        added: machine.added,
+        time: Some(log.replicated_time(now).unwrap_or(machine.time())),
+    }))
 }
 
 impl KeyValueService {

@@ -42,6 +42,11 @@ impl KeyValueService {
         self.log.replicated_time(now)
     }
 
+    /// The time by which the group expires ids now, if known.
+    pub(crate) fn id_time(&self, now: Mono) -> Option<ReplicatedTime> {
+        self.replicated_time(now).map(|time| self.machine.id_time(time))
+    }
+
     /// Describes the replica if its log needs only heartbeats.
     pub(crate) fn idle(&self, now: Now) -> Option<Idle> {
         self.log.idle(now)

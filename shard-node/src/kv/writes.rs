@@ -154,7 +154,7 @@ impl KeyValueService {
             ApplyOutcome::Several(results) => Ok(Answer::Written(results)),
             ApplyOutcome::Transaction(answer) => Ok(Answer::Transaction(answer)),
             ApplyOutcome::Cut(answer) => Ok(Answer::Cut(answer)),
-            ApplyOutcome::Move(state) => Ok(move_answer(node, now.mono, *state)),
+            ApplyOutcome::Move(state) => Ok(move_answer(node, &self.log, &self.machine, now.mono, *state)),
             // This arm is not reached in practice. A blocked command has already been queued for its lock above, or has
             // matched the first arm as overwritten. An entry without a command is never blocked.
             ApplyOutcome::Blocked { by } => Err(RequestError::Locked { by }),

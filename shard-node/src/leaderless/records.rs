@@ -4,7 +4,7 @@
 //! dot index always match after a crash.
 
 use super::moves::TouchedKeys;
-use crate::kv::state_machine::Cache;
+use crate::kv::state_machine::{Cache, added_cost};
 use crate::log::ReplicaFault;
 use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::Bytes;
@@ -19,6 +19,8 @@ pub(super) struct Records {
     /// Recently read objects.
     cache: Cache,
     pub(super) touched: TouchedKeys,
+    /// See `MoveAnswer::added`. It grows only while the keyspace has a move.
+    pub(super) added: u64,
 }
 
 impl Records {
@@ -28,6 +30,7 @@ impl Records {
             generation,
             cache: Cache::new(cache_bytes),
             touched: TouchedKeys::new(group, generation),
+            added: 0,
         }
     }
 
@@ -142,6 +145,11 @@ impl leaderless::Store for Tables<'_> {
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         if table == Table::Objects {
             self.records.touched.touch(self.store, self.keyspace, key);
+            if let Some(value) = value.as_ref().filter(|_| self.keyspace.scaling.current.is_some())
+                && matches!(self.records.get(self.store, table, key), Ok(None))
+            {
+                self.records.added += added_cost(key, value);
+            }
         }
         self.records.set(self.store, table, key, value);
     }

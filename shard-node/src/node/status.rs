@@ -143,7 +143,7 @@ impl Node {
     /// group's time is known.
     #[must_use]
     pub fn group_times(&self, now: Mono) -> Option<(u64, u64)> {
-        let times = self.ordered().filter_map(|service| service.replicated_time(now));
+        let times = self.ordered().filter_map(|service| service.id_time(now));
         times
             .map(|time| (time.0, time.0))
             .reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time)))

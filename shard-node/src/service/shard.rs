@@ -319,6 +319,7 @@ fn scale_to_wire((keyspace, scale): (&KeyspaceId, &ScaleProgress)) -> internal::
             examined: progress.examined,
             rate_limit: progress.rate_limit,
             waiting: progress.waiting.clone().unwrap_or_default(),
+            waiting_ms: progress.waiting.as_ref().map(|_| micros(progress.waiting_for) / 1000),
         }),
     }
 }

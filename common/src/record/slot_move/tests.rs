@@ -37,6 +37,7 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
         examined: 2,
         cost: 3,
         next: Some(key.clone()),
+        shift_ms: -4,
     };
     let steps = [
         MoveStep::Begin { owned, moving: slots },
@@ -63,6 +64,7 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
         Pull::Changes {
             slots,
             keys_after: version,
+            keys_through: Version(u64::MAX),
             markers_after: Index(8),
             resume: key.clone(),
         },
@@ -74,7 +76,7 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
     for state in [
         MoveState::Source {
             begun,
-            time,
+            is_swept: true,
             owned,
             seal: Some(seal),
         },
@@ -92,7 +94,16 @@ fn messages_survive_a_round_trip_and_truncated_ones_are_rejected() {
         MoveState::NotBegun,
     ] {
         let write_latency = Some(Duration::from_micros(1500));
-        check(MoveAnswer { state, write_latency }, put_answer, get_answer);
+        check(
+            MoveAnswer {
+                state,
+                write_latency,
+                added: 5,
+                time: Some(time),
+            },
+            put_answer,
+            get_answer,
+        );
     }
     for change in [
         OwnershipChange::Released {

@@ -66,7 +66,9 @@ impl StateMachine {
             Content::Value { expires_at_ms, .. } if !self.serves_keys([&key].into_iter()) => {
                 if self.is_moving(&key) {
                     let delay = (now.0 - expires_at_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
-                    self.schedule(store, now.0.saturating_add(delay), &key);
+                    let until = ReplicatedTime(now.0.saturating_add(delay));
+                    self.schedule(store, until.0, &key);
+                    self.note_postponed(store, until);
                 }
             }
             Content::Value { .. } => {

@@ -45,6 +45,7 @@ pub use changes::{changes_of, ownership_change_of, resets_slots};
 pub(crate) use cut::page;
 pub use fulcrum_common::record::command::{Command, CommandError, encode_writes};
 pub(super) use moves::check_records;
+pub(crate) use moves::{TOUCHED_PREFIX, added_cost, touched_end, touched_key};
 pub use read::Rows;
 pub(crate) use transactions::pinned::verdicts;
 pub use transactions::{Committed, Intent, LockKeys, Prepared, TransactionEvent};
@@ -278,6 +279,8 @@ pub struct StateMachine {
     /// The last backup cut.
     pause: Option<cut::Pause>,
     ownership: Ownership,
+    /// See `MoveAnswer::added`. It differs between replicas.
+    pub(in crate::kv) added: u64,
     pub(in crate::kv) bugs: Bugs,
 }
 
@@ -304,6 +307,7 @@ impl StateMachine {
             transactions: Table::load(store, place)?,
             pause: cut::Pause::load(store, group, generation)?,
             ownership: Ownership::load(store, place)?,
+            added: 0,
             bugs: Bugs::default(),
         };
         machine.ownership.bases.start_at(machine.limits.version_base);
@@ -430,6 +434,9 @@ impl StateMachine {
     fn write_record(&mut self, store: &mut Store, key: &Bytes, replaced: DataSize, record: &ValueRecord) {
         self.applied.size.replace(replaced, size_of(key, Some(record)));
         let encoded = record.encode();
+        if replaced.keys == 0 {
+            self.added += added_cost(key, &encoded);
+        }
         self.cache.update(key, &encoded);
         store.put(Space::State, self.value_key(key), encoded);
     }

@@ -182,7 +182,13 @@ impl LeaderlessService {
         result: Result<MoveState, RequestError>,
     ) {
         let write_latency = node.write_latencies.p90(now.mono);
-        let result = result.map(|state| self.move_answered(node, now.mono, MoveAnswer { state, write_latency }));
+        let answer = |state| MoveAnswer {
+            state,
+            write_latency,
+            added: self.records.added,
+            time: None,
+        };
+        let result = result.map(|state| self.move_answered(node, now.mono, answer(state)));
         node.reply(id, result);
     }
 }

@@ -72,7 +72,7 @@ impl LeaderlessService {
         }
         Ok(done(MoveState::Source {
             begun: outgoing.begun,
-            time,
+            is_swept: false,
             owned: self.mapped_slots,
             seal: outgoing.seal,
         }))
@@ -92,9 +92,10 @@ impl LeaderlessService {
             Pull::Changes {
                 slots,
                 keys_after,
+                keys_through,
                 resume,
                 ..
-            } => self.select_changes(node, *slots & moving, *keys_after, resume, &mut budget)?,
+            } => self.select_changes(node, *slots & moving, (*keys_after, *keys_through), resume, &mut budget)?,
         };
         let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
@@ -111,6 +112,7 @@ impl LeaderlessService {
             examined: selection.examined,
             cost: u32::try_from(budget.spent).unwrap_or(u32::MAX),
             next: selection.next,
+            shift_ms: 0,
         })))
     }
 
@@ -145,7 +147,10 @@ impl LeaderlessService {
                 continue;
             };
             selection.examined += 1;
-            if slots.contains(self.keyspace.slot_of(&key)) {
+            let slot = self.keyspace.slot_of(&key);
+            // The copy leaves changed keys to the batches, so that it overtakes appends.
+            let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
+            if slots.contains(slot) && !(is_copy && self.records.touched.lists(&node.io.store, slot, &key)?) {
                 budget.take(key.len() + object.len());
                 selection.objects.push((key, Some(object)));
             } else {
@@ -155,26 +160,22 @@ impl LeaderlessService {
         Ok(selection)
     }
 
-    /// Selects the keys of `slots` whose last change is later than `after`.
+    /// Selects the keys of `slots` whose last change is after the first of `changes`, and not after the second.
     fn select_changes(
         &mut self,
         node: &NodeContext,
         slots: SlotSet,
-        after: Version,
+        changes: (Version, Version),
         start: &[u8],
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
         let (store, mut selection) = (&node.io.store, Selection::default());
         for slot in slots.iter() {
-            for touched in self.records.touched.of_slot(store, slot, start) {
+            for touched in self.records.touched.of_slot(store, slot, changes, start) {
                 let touched = touched?;
                 if budget.is_used_up() {
                     selection.next = Some(touched.cursor);
                     return Ok(selection);
-                }
-                if touched.change <= after.0 {
-                    budget.skip(touched.key.len());
-                    continue;
                 }
                 let object = self.records.get(store, Table::Objects, &touched.key)?;
                 budget.take(touched.key.len() + object.as_ref().map_or(0, Bytes::len));

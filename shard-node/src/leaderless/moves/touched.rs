@@ -1,11 +1,15 @@
 //! The index of the objects that have changed since the source began a move. Only the first replica keeps one.
 
+use crate::kv::state_machine::{TOUCHED_PREFIX, touched_end, touched_key};
 use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, Bytes};
 use fulcrum_common::keyspace::Keyspace;
-use fulcrum_types::{GroupId, Slot, SlotSet};
+use fulcrum_types::{GroupId, Slot, SlotSet, Version};
 
-/// Maps the slot and the key of each changed object to the number of its last change.
+/// Prefix of the entries that map a key to the number of its last change. No slot has this number.
+const BY_KEY: &[u8] = &[0xff, 0xff];
+
+/// Lists each changed object under its slot and the number of its last change.
 pub(in crate::leaderless) struct TouchedKeys {
     group: GroupId,
     generation: Generation,
@@ -19,10 +23,9 @@ pub(in crate::leaderless) struct TouchedKeys {
 
 /// An entry of the index.
 pub(super) struct Touched {
-    /// The position in the index: the slot, then the key.
+    /// The position in the index: the slot, the number of the change, and the key.
     pub(super) cursor: Bytes,
     pub(super) key: Bytes,
-    pub(super) change: u64,
 }
 
 impl TouchedKeys {
@@ -47,34 +50,56 @@ impl TouchedKeys {
     pub(in crate::leaderless) fn touch(&mut self, store: &mut Store, keyspace: &Keyspace, key: &[u8]) {
         let Some(slots) = &self.slots else { return };
         let slot = keyspace.slot_of(key);
-        if slots.contains(slot) {
-            self.changes += 1;
-            let listed = self.key(&[&slot.0.to_be_bytes(), key].concat());
-            store.put(
-                Space::State,
-                listed,
-                Bytes::copy_from_slice(&self.changes.to_be_bytes()),
-            );
+        if !slots.contains(slot) {
+            return;
         }
+        // If the read fails, the old entry stays and causes a needless copy.
+        if let Ok(Some(previous)) = self.entry_of(store, slot, key) {
+            store.delete(Space::State, previous);
+        }
+        self.changes += 1;
+        let (listed, change) = (
+            touched_key(slot, Version(self.changes), key),
+            self.changes.to_be_bytes(),
+        );
+        store.put(Space::State, self.key(&listed), Bytes::new());
+        store.put(
+            Space::State,
+            self.key(&[BY_KEY, key].concat()),
+            Bytes::copy_from_slice(&change),
+        );
     }
 
-    /// Returns the entries of `slot` from the cursor `start` on.
+    /// Where the last change of `key` was listed.
+    fn entry_of(&self, store: &Store, slot: Slot, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let change = store.get(Space::State, &self.key(&[BY_KEY, key].concat()))?;
+        let change = change.and_then(|mut change| change.try_get_u64().ok());
+        Ok(change.map(|change| self.key(&touched_key(slot, Version(change), key))))
+    }
+
+    /// Whether [`Self::of_slot`] returns `key`. After an earlier move, only one of its two entries may be left.
+    pub(super) fn lists(&self, store: &Store, slot: Slot, key: &[u8]) -> Result<bool, StorageError> {
+        let Some(entry) = self.entry_of(store, slot, key)? else {
+            return Ok(false);
+        };
+        Ok(store.get(Space::State, &entry)?.is_some())
+    }
+
+    /// Returns the entries of `slot` whose changes are in `after + 1..=through`, from the cursor `start` on.
     pub(super) fn of_slot<'a>(
         &self,
         store: &'a Store,
         slot: Slot,
+        (after, through): (Version, Version),
         start: &[u8],
     ) -> impl Iterator<Item = Result<Touched, StorageError>> + use<'a> {
-        let (first, end) = (slot.0.to_be_bytes(), (slot.0 + 1).to_be_bytes());
-        let start = start.clamp(&first[..], &end[..]);
+        let (first, end) = (touched_end(slot, after), touched_end(slot, through));
+        let start = start.max(&first[..]).min(&end[..]);
         let records = store.range(Space::State, &self.key(start), &self.key(&end));
-        records.map(move |record| {
-            let (listed, mut change) = record?;
-            Ok(Touched {
-                cursor: listed.slice(STATE_PREFIX..),
-                key: listed.slice(STATE_PREFIX + first.len()..),
-                change: change.try_get_u64().unwrap_or(u64::MAX),
-            })
+        records.map(|record| {
+            let cursor = record?.0.slice(STATE_PREFIX..);
+            let key = cursor.slice(TOUCHED_PREFIX.min(cursor.len())..);
+            Ok(Touched { cursor, key })
         })
     }
 

@@ -1,5 +1,6 @@
-//! Slot moves between leaderless groups, on whole nodes with the real driver.
+//! Slot moves on whole nodes with the real driver. The tests in this file use leaderless groups.
 
+mod ending;
 mod ledger;
 mod world;
 
@@ -30,6 +31,11 @@ impl Scene {
         if counts {
             options.conflicts = Conflicts::Counter;
         }
+        Self::with(seed, options, clients)
+    }
+
+    fn with(seed: u64, options: KeyspaceOptions, clients: usize) -> Self {
+        let counts = options.conflicts == Conflicts::Counter;
         let mut scene = Self {
             world: World::new(seed, options),
             clients: (0..clients).map(|number| Client::new(number, counts)).collect(),
@@ -130,6 +136,7 @@ impl Scene {
     fn ask_at(&mut self, behind: u64, node: Option<NodeId>, key: &str, operation: Operation) -> Option<Answer> {
         let map = self.world.old_map(behind);
         let group = map.group_of(KEYSPACE, key.as_bytes()).unwrap();
+        let node = node.or(self.world.configurations[&group].primary);
         let node = node.unwrap_or(map.replicas(group)[0]);
         let id = self.world.request(&map, group, node, operation);
         self.until("the node responds", |scene| scene.world.replies.contains_key(&id));

@@ -71,6 +71,18 @@ pub(in crate::kv) fn check_records(page: &MovePage) -> Result<(), Malformed> {
     Ok(())
 }
 
+/// Adds `shift_ms` to the expiry time of an encoded value or tombstone.
+fn shifted(encoded: Bytes, shift_ms: i64) -> Result<Bytes, Malformed> {
+    let mut record = ValueRecord::decode(encoded.clone())?;
+    match &mut record.content {
+        Content::Value { expires_at_ms: ms, .. } | Content::Tombstone { until_ms: ms } if *ms != 0 && shift_ms != 0 => {
+            *ms = ms.saturating_add_signed(shift_ms).max(1);
+            Ok(record.encode())
+        }
+        _ => Ok(encoded),
+    }
+}
+
 impl StateMachine {
     /// Stores a page unless it is out of order. Returns whether it was stored.
     pub(super) fn import(
@@ -89,6 +101,7 @@ impl StateMachine {
             return Ok(false);
         }
         incoming.imported = page.read_at.index;
+        incoming.shift_ms = incoming.shift_ms.max(page.shift_ms.try_into().unwrap_or(0));
         // Copy the key, because it shares the memory of the whole page.
         incoming.copy_start = copy_start.and(page.next.as_deref()).map(Bytes::copy_from_slice);
         let moving = incoming.moving;
@@ -103,7 +116,11 @@ impl StateMachine {
             match MovedRecord::get(&mut decoder).map_err(|e| damaged("imported page", e))? {
                 // A late duplicate of a page must not overwrite a key that this group has adopted meanwhile.
                 MovedRecord::Key(key, _) if !moving.contains(self.slot_of(&key)) => {}
-                MovedRecord::Key(key, record) => self.import_key(store, moment, &key, record, copy_start.is_some())?,
+                MovedRecord::Key(key, record) => {
+                    let record = record.map(|record| shifted(record, page.shift_ms)).transpose();
+                    let record = record.map_err(|e| damaged("imported page", e))?;
+                    self.import_key(store, moment, &key, record, copy_start.is_some())?;
+                }
                 MovedRecord::Client(client) => self.import_client(store, moment.time, client, &moving)?,
                 MovedRecord::Marker(marker) => self.import_marker(store, moment, marker)?,
             }

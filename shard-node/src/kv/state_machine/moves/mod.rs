@@ -24,7 +24,7 @@ pub(super) use ownership::Ownership;
 
 use super::{StateMachine, VersionBases};
 use crate::bugs::Bug;
-use crate::storage::{Space, StateKind, Store, state_key};
+use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::Bytes;
 use fulcrum_common::key::slot_of;
 use fulcrum_types::{MoveId, ReplicatedTime, Slot, SlotSet, Version};
@@ -35,11 +35,25 @@ fn skip_cost(key: &[u8], value: &[u8]) -> usize {
     32 + (key.len() + value.len()) / 8
 }
 
-/// Length of the slot and the version at the start of a key in the `Touched` index.
-const TOUCHED_PREFIX: usize = 2 + 8;
+/// The most that a new key adds to the work of a copy or a purge, in the unit of `MovePage::cost`.
+pub(crate) fn added_cost(key: &[u8], value: &[u8]) -> u64 {
+    (128 + key.len() + value.len()) as u64
+}
 
-fn touched_key(slot: Slot, version: Version, key: &[u8]) -> Vec<u8> {
+/// The value of an entry in the `Touched` index if the change created the key. Other entries are empty.
+const CREATED: &[u8] = &[1];
+
+/// Length of the slot and the version at the start of a key in the `Touched` index.
+pub(crate) const TOUCHED_PREFIX: usize = 2 + 8;
+
+/// The key of a change in the `Touched` index.
+pub(crate) fn touched_key(slot: Slot, version: Version, key: &[u8]) -> Vec<u8> {
     [&slot.0.to_be_bytes()[..], &version.0.to_be_bytes(), key].concat()
+}
+
+/// The first key in the `Touched` index after the changes of `slot` up to the version `through`.
+pub(crate) fn touched_end(slot: Slot, through: Version) -> Vec<u8> {
+    touched_key(slot, Version(through.0.saturating_add(1)), &[])
 }
 
 impl StateMachine {
@@ -121,6 +135,28 @@ impl StateMachine {
         &self.ownership.bases
     }
 
+    /// The time by which client ids and transaction ids expire. A group that has adopted slots must reject every id that
+    /// had expired at their source, because the outcomes of those ids are gone.
+    #[must_use]
+    pub fn id_time(&self, now: ReplicatedTime) -> ReplicatedTime {
+        now.max(self.ownership.adopted_time)
+    }
+
+    /// Records that an expired value of a sealed slot stays until `until`.
+    pub(super) fn note_postponed(&mut self, store: &mut Store, until: ReplicatedTime) {
+        if until > self.ownership.postponed_until {
+            self.ownership.postponed_until = until;
+            self.ownership.stage(store, self.place());
+        }
+    }
+
+    /// Whether the write with `version` created `key` during the current move.
+    fn is_created(&self, store: &Store, key: &[u8], version: Version) -> Result<bool, StorageError> {
+        let listed = touched_key(self.slot_of(key), version, key);
+        let listed = state_key(self.group, self.generation, StateKind::Touched, &listed);
+        Ok(store.get(Space::State, &listed)?.is_some_and(|mark| mark == CREATED))
+    }
+
     /// Lists a changed key under `version` if its slot is moving away. `previous` is the version of the replaced record.
     /// The key's entry under that version is removed, so that the index does not grow with every write.
     pub(super) fn touch(&self, store: &mut Store, key: &[u8], previous: Option<Version>, version: Version) {
@@ -143,6 +179,7 @@ impl StateMachine {
         if let Some(previous) = previous.filter(|previous| *previous > begun) {
             store.delete(Space::State, listed(previous));
         }
-        store.put(Space::State, listed(version), Bytes::new());
+        let mark = if previous.is_none() { CREATED } else { &[] };
+        store.put(Space::State, listed(version), Bytes::from_static(mark));
     }
 }

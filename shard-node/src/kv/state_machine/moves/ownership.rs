@@ -23,6 +23,10 @@ pub(in crate::kv::state_machine) struct Ownership {
     /// Position of the group's first adoption.
     pub(super) first_adoption: Option<LogPosition>,
     pub(in crate::kv::state_machine) bases: VersionBases,
+    /// The highest `Seal::time` of the slots that the group has adopted.
+    pub(super) adopted_time: ReplicatedTime,
+    /// No expiry is postponed beyond this time.
+    pub(super) postponed_until: ReplicatedTime,
 }
 
 /// The group's part in the move `Ownership::latest`.
@@ -59,6 +63,8 @@ pub(super) struct Incoming {
     pub(super) copy_start: Option<Bytes>,
     /// The source's index at which the newest imported page was read.
     pub(super) imported: Index,
+    /// The highest `MovePage::shift_ms` of the imported pages, and at least 0.
+    pub(super) shift_ms: u64,
     pub(super) adoption: Option<Adoption>,
 }
 
@@ -112,6 +118,8 @@ impl Ownership {
         put_task(buffer, &self.task);
         put_option(buffer, self.first_adoption, put_position);
         self.bases.put(buffer);
+        put_varint(buffer, self.adopted_time.0);
+        put_varint(buffer, self.postponed_until.0);
     }
 
     fn get(decoder: &mut Decoder) -> Result<Self, Malformed> {
@@ -121,6 +129,8 @@ impl Ownership {
             task: get_task(decoder)?,
             first_adoption: get_option(decoder, get_position)?,
             bases: VersionBases::get(decoder)?,
+            adopted_time: ReplicatedTime(decoder.varint()?),
+            postponed_until: ReplicatedTime(decoder.varint()?),
         })
     }
 }
@@ -143,6 +153,7 @@ fn put_task(buffer: &mut BytesMut, task: &Task) {
             put_slots(buffer, &incoming.moving);
             put_optional_bytes(buffer, incoming.copy_start.as_ref());
             put_varint(buffer, incoming.imported.0);
+            put_varint(buffer, incoming.shift_ms);
             put_option(buffer, incoming.adoption, put_adoption);
         }
         Task::Purge(cursor) => {
@@ -169,6 +180,7 @@ fn get_task(decoder: &mut Decoder) -> Result<Task, Malformed> {
             moving: get_slots(decoder)?,
             copy_start: get_option(decoder, Decoder::bytes)?,
             imported: Index(decoder.varint()?),
+            shift_ms: decoder.varint()?,
             adoption: get_option(decoder, get_adoption)?,
         })),
         tag::PURGE => Task::Purge(PurgeCursor {

@@ -7,10 +7,11 @@
 use super::import::MovedRecord;
 use super::listed::{Listed, list_start};
 use super::ownership::Task;
-use super::{TOUCHED_PREFIX, skip_cost, touched_key};
+use super::{TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
 use crate::bugs::Bug;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::id_from_key;
+use crate::kv::state_machine::value::ValueRecord;
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Bytes, BytesMut};
@@ -76,10 +77,11 @@ impl StateMachine {
             ..PageBuilder::default()
         };
         let next = match pull {
-            Pull::Copy { start } => self.pull_values(store, &mut page, &moving, start)?.break_value(),
+            Pull::Copy { start } => self.pull_values(store, &mut page, &moving, begun, start)?.break_value(),
             Pull::Changes {
                 slots,
                 keys_after,
+                keys_through,
                 markers_after,
                 resume,
             } => {
@@ -87,7 +89,9 @@ impl StateMachine {
                 let mut next = None;
                 for section in first..=section::LISTED {
                     let end = match section {
-                        section::KEYS => self.pull_touched(store, &mut page, *slots & moving, *keys_after, start)?,
+                        section::KEYS => {
+                            self.pull_touched(store, &mut page, *slots & moving, (*keys_after, *keys_through), start)?
+                        }
                         _ if (section == section::LISTED) == (*markers_after < begun) => ControlFlow::Continue(()),
                         _ => self.pull_records(store, &mut page, &moving, section, *markers_after, start)?,
                     };
@@ -108,6 +112,7 @@ impl StateMachine {
             cost: u32::try_from(page.cost()).unwrap_or(u32::MAX),
             records: page.records.freeze(),
             next,
+            shift_ms: 0,
         }))
     }
 
@@ -121,7 +126,21 @@ impl StateMachine {
         prepared.fold(applied, Version::min)
     }
 
-    fn pull_values(&self, store: &Store, page: &mut PageBuilder, moving: &SlotSet, start: &[u8]) -> Section {
+    /// Skips the keys that were created after the entry `begun`, so that the copy overtakes appends. It must not skip
+    /// overwritten keys: a forced start can lose their entries in the `Touched` index, and restore their old values.
+    fn pull_values(
+        &self,
+        store: &Store,
+        page: &mut PageBuilder,
+        moving: &SlotSet,
+        begun: Index,
+        start: &[u8],
+    ) -> Section {
+        let begun = self.ownership.bases.version_at(begun);
+        let is_new = |key: &[u8], value: &Bytes| -> Result<bool, StorageError> {
+            let record = ValueRecord::decode(value.clone()).map_err(|e| damaged("value", e))?;
+            Ok(record.version > begun && self.is_created(store, key, record.version)?)
+        };
         let (_, end) = state_range(self.group, self.generation, StateKind::Value);
         for record in store.records(Space::State, &self.value_key(start), &end) {
             let (key, value) = record?;
@@ -134,7 +153,7 @@ impl StateMachine {
                 continue;
             };
             page.examined += 1;
-            match moving.contains(self.slot_of(&key)) {
+            match moving.contains(self.slot_of(&key)) && !is_new(&key, &value)? {
                 true => page.push(&MovedRecord::Key(key, Some(value))),
                 false => page.overhead += skip_cost(&key, &value),
             }
@@ -147,13 +166,13 @@ impl StateMachine {
         store: &Store,
         page: &mut PageBuilder,
         slots: SlotSet,
-        after: Version,
+        (after, through): (Version, Version),
         start: &[u8],
     ) -> Section {
         let listed = |own: &[u8]| state_key(self.group, self.generation, StateKind::Touched, own);
         for slot in slots.iter() {
             let first = touched_key(slot, Version(after.0.saturating_add(1)), &[]);
-            let (first, end) = (first.as_slice().max(start), (slot.0 + 1).to_be_bytes());
+            let (first, end) = (first.as_slice().max(start), touched_end(slot, through));
             if first >= &end[..] {
                 continue;
             }

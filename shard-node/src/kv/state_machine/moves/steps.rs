@@ -88,13 +88,13 @@ impl StateMachine {
             Task::Idle => MoveState::Ended,
             Task::Source(outgoing) => MoveState::Source {
                 begun: outgoing.begun,
-                time,
+                is_swept: self.next_due_ms > self.time().0 && self.ownership.postponed_until <= self.time(),
                 owned: self.ownership.owned.unwrap_or_default(),
                 seal: outgoing.seal,
             },
             Task::Destination(incoming) => MoveState::Destination {
                 begun: incoming.begun,
-                time,
+                time: ReplicatedTime(time.0.saturating_sub(incoming.shift_ms)),
                 copy_start: incoming.copy_start.clone(),
                 imported: incoming.imported,
                 stored,
@@ -144,6 +144,7 @@ impl StateMachine {
     fn seal(&mut self, moment: Moment, round: u64, slots: SlotSet) {
         self.enter_round(round);
         let is_locked = self.has_locks_in(&slots) && !self.bugs.has(Bug::SealWithLocks);
+        let time = self.id_time(moment.time);
         let Task::Source(outgoing) = &mut self.ownership.task else {
             return;
         };
@@ -160,7 +161,7 @@ impl StateMachine {
             round,
             slots,
             position: moment.position(),
-            time: moment.time,
+            time,
             version: moment.version,
         });
     }
@@ -181,6 +182,7 @@ impl StateMachine {
         if !self.bugs.has(Bug::VersionsStartAgain) {
             ownership.bases.raise_above(moment.index, seal.version, moment.time);
         }
+        ownership.adopted_time = ownership.adopted_time.max(seal.time);
         let sealed_at = seal.position;
         self.annotation.ownership = Some(Box::new(OwnershipChange::Adopted { slots, from, sealed_at }));
     }

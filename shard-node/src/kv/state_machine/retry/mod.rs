@@ -161,7 +161,7 @@ impl StateMachine {
     /// An id counts as old after half of the idle period. The other half allows for issue times from a group whose
     /// replicated time is ahead.
     fn is_old_id(&self, key: &IdempotencyKey, now: ReplicatedTime) -> bool {
-        let age_ms = now.0.saturating_sub(key.issued_at_ms);
+        let age_ms = self.id_time(now).0.saturating_sub(key.issued_at_ms);
         age_ms > self.limits.retry_window_ms() + self.limits.idle_client_ms() / 2
     }
 

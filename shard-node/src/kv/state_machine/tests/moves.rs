@@ -104,6 +104,7 @@ impl Move {
             let page = self.pull(&Pull::Changes {
                 slots: moving(),
                 keys_after: self.keys_after,
+                keys_through: Version(u64::MAX),
                 markers_after: self.markers_after,
                 resume,
             });
@@ -496,4 +497,48 @@ fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
         MOVING,
         "a client's request proves no second prepare"
     );
+}
+
+#[test]
+fn the_copy_skips_new_keys_but_not_overwritten_ones() {
+    let mut source = Bench::new(Limits::default());
+    source.write(NOW, None, put("a", "old"));
+    let mut run = Move::begin(source);
+    run.source.write(NOW, None, put("a", "overwritten"));
+    run.source.write(NOW, None, put("b", "new"));
+    let copied = ["a", "b"].map(|key| run.pull(&Pull::Copy { start: key.into() }).keys);
+    assert_eq!(copied, [1, 0]);
+    run.switch();
+    assert_eq!(run.destination.get("b").unwrap().0, "new");
+}
+
+#[test]
+fn ids_that_have_expired_at_the_source_stay_expired_at_a_destination_that_is_behind() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.source.write(NOW, request(1, NOW, 1), put("a", "first"));
+    run.source.run(NOW, transact(1));
+    run.source.write(NOW + 7_200_000, None, put("a", "second"));
+    run.switch();
+    run.destination.restart();
+    let retried = run.destination.write(NOW, request(1, NOW, 1), put("a", "first"));
+    assert_eq!(retried, ApplyOutcome::Rejected(ApplyRejection::OutcomeExpired));
+    run.destination.run(NOW, transact(1));
+    assert_eq!(run.destination.get("a").unwrap().0, "second");
+}
+
+#[test]
+fn a_source_is_not_swept_while_it_postpones_an_expiry() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    let is_swept = |run: &mut Move, round| {
+        let state = run.source.step(MoveStep::Seal { round, slots: moving() });
+        matches!(state, MoveState::Source { is_swept: true, .. })
+    };
+    run.source.write(NOW, None, put_for("a", "1", 10));
+    assert!(is_swept(&mut run, 1));
+    run.source.write(NOW + 10, None, put("x", "1"));
+    run.source.restart();
+    assert!(!is_swept(&mut run, 2));
+    run.source.step(MoveStep::Unseal { round: 3 });
+    run.source.write(NOW + 1_000, None, put("x", "2"));
+    assert!(is_swept(&mut run, 3));
 }

@@ -102,7 +102,7 @@ fn find(
 impl StateMachine {
     fn age(&self, id: TransactionId, now: ReplicatedTime) -> Age {
         let max_transaction_age = self.limits.max_transaction_age_ms();
-        if now.0 > id.begun_at_ms.saturating_add(max_transaction_age) {
+        if self.id_time(now).0 > id.begun_at_ms.saturating_add(max_transaction_age) {
             Age::Past
         } else if id.begun_at_ms > now.0.saturating_add(self.limits.spread_ms()) {
             Age::Future

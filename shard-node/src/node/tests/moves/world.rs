@@ -52,6 +52,9 @@ pub(super) struct World {
     pub(super) store_returns_ms: u64,
     /// A node that receives no new maps.
     pub(super) uninformed: Option<NodeId>,
+    pub(super) settings: Settings,
+    /// How far the wall clocks of all nodes are ahead.
+    pub(super) all_ahead_ms: u64,
 }
 
 impl World {
@@ -77,6 +80,8 @@ impl World {
             driver_returns_ms: 0,
             store_returns_ms: 0,
             uninformed: None,
+            settings: SETTINGS,
+            all_ahead_ms: 0,
         };
         world.store_map(map);
         (1..=NODES).for_each(|node| world.start(NodeId(node), 0));
@@ -251,7 +256,8 @@ impl World {
     }
 
     fn iterate(&mut self, id: NodeId, event: Event) {
-        let (now, mut out) = (at(self.ms), Vec::new());
+        let (mut now, mut out) = (at(self.ms), Vec::new());
+        now.wall_ms += self.all_ahead_ms;
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.handle(now, event);
         while node.end_iteration(now, &mut out) {}
@@ -320,7 +326,7 @@ impl World {
             Some(running) => running,
             None => RunningDriver {
                 id: assignment.record.id,
-                driver: Driver::new(self.number(), assignment.clone(), SETTINGS),
+                driver: Driver::new(self.number(), assignment.clone(), self.settings),
                 effect: Effect::Sleep(Duration::ZERO),
                 since_ms: self.ms,
                 request: None,
