@@ -294,7 +294,10 @@ impl<K: Calls> CallConnection<K> {
         self.waiting += 1;
         self.message
             .push(&K::request(self.last_id, queued.call, left, queued.trace));
-        self.in_flight.insert(self.last_id, queued.reply);
+        match self.message.remove_oversized() {
+            Some(error) => queued.reply.send(Err(AttemptError::Rejected(error.into()))),
+            None => self.in_flight.insert(self.last_id, queued.reply),
+        }
     }
 
     fn answered(&mut self, message: Batch<K::Response>) -> Result<(), Malformed> {

@@ -1,4 +1,14 @@
-//! Limits the number of bytes in flight. A [`Share`] returns its bytes to the budget when dropped.
+//! Limits the number of bytes in flight.
+//!
+//! - [`Pools`] hold the memory of a server for its clients. Each call has an [`Account`] that draws on them.
+//! - A [`Budget`] is a plain counter for one queue.
+
+mod account;
+mod pools;
+
+pub use account::{Account, Allowance, UNRESERVED_BYTES};
+pub(crate) use pools::TICK;
+pub use pools::{Awaits, Charge, ClientConnection, Pool, Pools};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -52,19 +62,4 @@ impl Drop for Share {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dropped_share_returns_its_bytes() {
-        let budget = Budget::new(10);
-        let first = budget.take(6);
-        assert!(!budget.is_spent());
-        let beyond = budget.clone().take(7);
-        assert!(budget.is_spent());
-        drop(first);
-        assert!(!budget.is_spent());
-        drop(beyond);
-        assert!(!budget.is_spent());
-    }
-}
+mod tests;

@@ -6,8 +6,11 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
 /// Maximum size of a value.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
-/// Maximum size of the causal context of a write.
-pub const MAX_CONTEXT_BYTES: usize = 4 * 1024;
+/// Maximum size of the causal context of a write. A group must accept every context that it returns. The largest one
+/// names 512 actors and 512 unseen siblings for each replica that has added them concurrently.
+pub const MAX_CONTEXT_BYTES: usize = 256 * 1024;
+/// Maximum number of weaker levels that a read accepts.
+pub const MAX_ACCEPTABLE_LEVELS: usize = 16;
 /// Maximum number of operations in a batch request.
 pub const MAX_BATCH_OPS: usize = 1024;
 /// Maximum total size of keys and values in a batch request.
@@ -36,6 +39,11 @@ pub const MAX_SCAN_BYTES: u32 = 4 * 1024 * 1024;
 pub const MAX_CHANGES_BYTES: u32 = 1024 * 1024;
 /// Maximum size of a message on any stream or call. It exceeds the largest batch with its framing.
 pub const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum memory that the lists of one request may need after decoding. A session token with all groups of the largest
+/// cluster needs less than 1 MiB, or 20 MiB if each is leaderless and has 32 actors.
+pub const MAX_DECODED_BYTES: usize = 32 * 1024 * 1024;
+/// Requests and responses of this size are large. They wait for memory while smaller ones still pass.
+pub const LARGE_BYTES: usize = 64 * 1024;
 /// Maximum number of groups in all keyspaces of a cluster.
 pub const MAX_CLUSTER_GROUPS: usize = 10_000;
 /// Maximum number of keyspaces of a cluster. Smart clients receive about 3 KiB for each of them in one message.

@@ -1,5 +1,5 @@
 //! The standard features of every gRPC port: the health service, reflection, typed errors for expired deadlines
-//! ([`DeadlineLayer`]) and connection limits ([`ConnectionLimits`]).
+//! ([`DeadlineLayer`]), connection limits ([`ConnectionLimits`]) and the memory budget ([`MemoryLayer`]).
 //!
 //! The health service reports each served API by name, and the whole process under the empty name, as the gRPC standard
 //! requires. A service that stops reports `NOT_SERVING` under every name and ends all health watches. Otherwise these
@@ -10,12 +10,15 @@
 
 mod connection_limits;
 mod deadline_layer;
+mod memory_layer;
 mod preface;
+mod stream_messages;
 
-pub(crate) use connection_limits::Place;
-pub use connection_limits::{ConnectionLimits, ConnectionsConfig};
+pub use connection_limits::{CLIENT_WINDOW_BYTES, ConnectionLimits, ConnectionsConfig, Place};
 pub use deadline_layer::DeadlineLayer;
+pub use memory_layer::MemoryLayer;
 pub use preface::PrefaceTimeout;
+pub use stream_messages::{Batches, StreamMessages};
 
 use crate::wire::DESCRIPTORS;
 use tonic_health::ServingStatus;

@@ -1,5 +1,6 @@
 //! The amount of memory that this process may use, and sizes such as `512MiB` in configuration files.
 
+use crate::config::{ConfigError, invalid};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -20,6 +21,29 @@ const CONTROL_GROUPS: [(&str, &str, &str); 3] = [
 #[must_use]
 pub fn available() -> u64 {
     available_at(Path::new("/"))
+}
+
+/// The smallest useful memory for requests, in bytes.
+pub const REQUEST_MEMORY_MIN: ByteSize = ByteSize(64 << 20);
+/// More memory for requests than this is rarely faster, and makes queues longer.
+pub const REQUEST_MEMORY_USUAL: ByteSize = ByteSize(256 << 20);
+
+/// Returns the setting `memory` of a router or coordinator. The default is half of the available memory, from 64 MiB to
+/// 256 MiB.
+#[must_use]
+pub fn for_requests(setting: Option<ByteSize>) -> ByteSize {
+    setting.unwrap_or_else(|| ByteSize(available() / 2).clamp(REQUEST_MEMORY_MIN, REQUEST_MEMORY_USUAL))
+}
+
+/// Checks the setting `memory`.
+///
+/// # Errors
+/// The setting is below `least`.
+pub fn check_setting(setting: Option<ByteSize>, least: ByteSize) -> Result<(), ConfigError> {
+    match setting.filter(|memory| *memory < least) {
+        Some(memory) => Err(invalid("memory", format!("{memory} is below the minimum of {least}"))),
+        None => Ok(()),
+    }
 }
 
 fn available_at(root: &Path) -> u64 {
@@ -68,6 +92,14 @@ fn limits(root: &Path, line: &str) -> Vec<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ByteSize(pub u64);
+
+impl ByteSize {
+    /// The size as a `usize`, saturated.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        usize::try_from(self.0).unwrap_or(usize::MAX)
+    }
+}
 
 const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 

@@ -4,6 +4,7 @@ use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::config::{ConfigError, Validate, check_deadline, check_most, check_ports, duration};
 use fulcrum_common::listener::ConnectionsConfig;
+use fulcrum_common::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
 use fulcrum_common::tls::TlsConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -25,6 +26,9 @@ pub struct CoordinatorConfig {
     pub default_deadline: Duration,
     /// Maximum number of transactions in flight. Further requests fail as overloaded. Default: 4,000.
     pub transactions_max: u32,
+    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory of
+    /// the machine or container, from 64 MiB to 256 MiB.
+    pub memory: Option<ByteSize>,
     /// Limits and timeouts of client connections.
     pub connections: ConnectionsConfig,
     /// Authentication and authorization. Operators set it in the separate section `auth`.
@@ -46,6 +50,7 @@ impl Default for CoordinatorConfig {
             insecure_listen: false,
             default_deadline: Duration::from_secs(5),
             transactions_max: 4_000,
+            memory: None,
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
@@ -58,6 +63,7 @@ impl Validate for CoordinatorConfig {
     fn validate(&self) -> Result<(), ConfigError> {
         check_ports(self.listen, self.metrics_listen, self.insecure_listen, &self.tls)?;
         self.connections.validate()?;
+        memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
         check_deadline("default_deadline", self.default_deadline)?;
         check_most("transactions_max", self.transactions_max, "transaction")
     }

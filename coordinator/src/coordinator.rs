@@ -7,7 +7,7 @@ use crate::event_loop::EventLoop;
 use crate::metrics::Metrics;
 use crate::plan::plan;
 use crate::slot_history::SlotHistory;
-use fulcrum_common::budget::Budget;
+use fulcrum_common::budget::Account;
 use fulcrum_common::limits::MAX_TRANSACTION_AGE;
 use fulcrum_common::routing::{GroupClient, RoutingTable};
 use fulcrum_common::{Clock, ClusterMap};
@@ -42,16 +42,12 @@ const MAP_WAIT: Duration = Duration::from_millis(10);
 pub struct Bounds {
     /// Limit on requests in flight, and separately on transactions in flight. Further requests fail as overloaded.
     pub transactions_max: usize,
-    /// Limit on the total bytes of keys and values in requests in flight. At this limit, further requests fail as
-    /// overloaded.
-    pub bytes_max: usize,
 }
 
 impl Default for Bounds {
     fn default() -> Self {
         Self {
             transactions_max: 4_000,
-            bytes_max: 256 * 1024 * 1024,
         }
     }
 }
@@ -66,7 +62,6 @@ struct Inner {
     groups: Arc<dyn GroupClient>,
     table: Arc<RoutingTable>,
     clock: Arc<dyn Clock>,
-    budget: Budget,
     lists: Semaphore,
     slot_history: SlotHistory,
     last: AtomicU64,
@@ -112,7 +107,6 @@ impl Coordinator {
             groups,
             table,
             clock,
-            budget: Budget::new(bounds.bytes_max),
             lists: Semaphore::new(LISTS),
             slot_history: SlotHistory::default(),
             last: AtomicU64::new(0),
@@ -148,11 +142,10 @@ impl Coordinator {
         self.check_not_of_the_future(read.id)?;
         let mut map = self.map_for(&read.session, until).await?;
         let (id, consistent) = (read.id, read.consistent);
-        let bytes = read.keys.iter().map(|key| key.what.len()).sum();
         let (reply, positions) = loop {
             let (parts, positions) = SplitRead::new(&map, &read)?.into_parts();
             let wanted = Wanted::Read { id, parts, consistent };
-            match self.ask(wanted, bytes, until, trace).await {
+            match self.ask(wanted, until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break (reply?, positions),
             }
@@ -197,10 +190,9 @@ impl Coordinator {
     ) -> Result<Committed, RequestError> {
         self.check_not_of_the_future(request.id)?;
         let mut map = self.map_for(&request.session, until).await?;
-        let bytes = size(&request);
         let reply = loop {
             let wanted = Wanted::Commit(plan(&map, request.clone())?);
-            match self.ask(wanted, bytes, until, trace).await {
+            match self.ask(wanted, until, trace).await {
                 Err(RequestError::WrongGroup { .. }) => map = self.map_after(&map).await,
                 reply => break reply?,
             }
@@ -313,13 +305,9 @@ impl Coordinator {
     pub(crate) async fn ask(
         &self,
         wanted: Wanted,
-        bytes: usize,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<Reply, RequestError> {
-        if self.0.budget.is_spent() {
-            return Err(RequestError::Overloaded);
-        }
         let left = until.saturating_duration_since(Instant::now());
         let request = RequestId(self.0.last.fetch_add(1, Ordering::Relaxed));
         let (reply, answer) = oneshot::channel();
@@ -328,7 +316,7 @@ impl Coordinator {
             wanted,
             deadline: self.0.clock.now().mono + left,
             reply,
-            share: self.0.budget.take(bytes),
+            account: Account::current(),
             trace,
         };
         let sent = self.0.events.try_send(Event::Request(client_request));
@@ -345,25 +333,6 @@ impl Coordinator {
             })
         })
     }
-}
-
-/// Estimates the memory that a commit uses, in bytes.
-fn size(request: &CommitRequest) -> usize {
-    use bytes::Bytes;
-    use fulcrum_types::Condition;
-    let reads = request.reads.iter().map(|read| read.what.key.len());
-    let conditions = request.conditions.iter().map(|one| {
-        let value = match &one.what.condition {
-            Condition::ValueIs(value) => value.len(),
-            _ => 0,
-        };
-        one.what.key.len() + value
-    });
-    let writes = request.writes.iter().map(|one| {
-        let value = one.what.mutation.value().map_or(0, Bytes::len);
-        one.what.key.len() + value
-    });
-    reads.chain(conditions).chain(writes).sum()
 }
 
 /// Adds the transaction id and the CLI lookup command to the message of an `Unknown` error. Returns other errors

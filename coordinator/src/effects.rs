@@ -4,7 +4,7 @@ use crate::event::{ClientRequest, Event};
 use crate::metrics::Metrics;
 use crate::traces::Traces;
 use foldhash::fast::RandomState;
-use fulcrum_common::budget::Share;
+use fulcrum_common::budget::Account;
 use fulcrum_common::routing::{GroupCall, GroupClient};
 use fulcrum_common::trace::Span;
 use fulcrum_two_phase::{CallId, Effect, Ended, Input, Observation, Reply, RequestId, Status};
@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 struct WaitingClient {
     reply: oneshot::Sender<Result<Reply, RequestError>>,
     ends_with_its_client: bool,
-    _share: Share,
+    account: Account,
 }
 
 /// Executes effects, and tracks the calls and client requests in flight.
@@ -57,7 +57,7 @@ impl Effects {
             wanted,
             deadline,
             reply,
-            share,
+            account,
             trace,
         } = client_request;
         if let Some(trace) = trace {
@@ -66,7 +66,7 @@ impl Effects {
         let waiter = WaitingClient {
             reply,
             ends_with_its_client: wanted.ends_with_its_client(),
-            _share: share,
+            account,
         };
         self.waiters.insert(request, waiter);
         wanted.into_input(request, deadline)
@@ -109,7 +109,9 @@ impl Effects {
                 request,
             } => {
                 let span = self.traces.asks(to, &operation, request);
-                self.call(now, call, to, operation, deadline, span);
+                let waiter = request.and_then(|request| self.waiters.get(&request));
+                let account = waiter.map(|waiter| waiter.account.clone()).unwrap_or_default();
+                account.enter(|| self.call(now, call, to, operation, deadline, span));
             }
             Effect::Reply { request, result } => {
                 self.traces.replied(now, request, &result);

@@ -1,6 +1,6 @@
 //! The events of a coordinator's event loop.
 
-use fulcrum_common::budget::Share;
+use fulcrum_common::budget::Account;
 use fulcrum_two_phase::{CallId, Input, Plan, PlannedRead, Reply, RequestId};
 use fulcrum_types::{AbortCause, Answered, Mono, Participant, RequestError, Slot, TraceContext, TransactionId};
 use tokio::sync::oneshot;
@@ -30,8 +30,8 @@ pub(crate) struct ClientRequest {
     pub(crate) wanted: Wanted,
     pub(crate) deadline: Mono,
     pub(crate) reply: oneshot::Sender<Result<Reply, RequestError>>,
-    /// The request's share of the memory budget. It is released when the response is sent.
-    pub(crate) share: Share,
+    /// Keeps the request charged until the response is sent, even if the client has gone. It also pays for reads.
+    pub(crate) account: Account,
     /// The parent span, if the request's trace is recorded.
     pub(crate) trace: Option<TraceContext>,
 }

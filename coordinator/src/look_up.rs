@@ -172,7 +172,7 @@ impl Coordinator {
             home_slot,
             settle,
         };
-        match self.ask(wanted, 0, until, None).await {
+        match self.ask(wanted, until, None).await {
             Ok(Reply::State { state, receipt }) => Ok(OutcomeResponse {
                 outcome: state.into(),
                 receipt,

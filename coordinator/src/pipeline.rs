@@ -8,9 +8,8 @@
 use crate::service::{TransactionsService, begin};
 use fulcrum_common::auth::Caller;
 use fulcrum_common::limits;
-use fulcrum_common::wire::batch::{
-    ANSWER_BYTES, BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse,
-};
+use fulcrum_common::listener::Batches;
+use fulcrum_common::wire::batch::{BatchBuilder, TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_common::wire::v1::transaction_answer::Answer;
 use fulcrum_common::wire::v1::transaction_call::Call;
 use fulcrum_common::wire::{self, status, v1};
@@ -20,7 +19,7 @@ use futures::{FutureExt, StreamExt};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Maximum number of calls in flight on one stream. At this limit, the task stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -29,11 +28,11 @@ const IN_FLIGHT_MAX: usize = 4096;
 pub(crate) async fn serve(
     service: TransactionsService,
     caller: Caller,
-    mut requests: Streaming<TransactionPipelineRequest>,
+    mut requests: Batches<v1::TransactionCall>,
     answers: mpsc::Sender<Result<TransactionPipelineResponse, Status>>,
 ) {
     let mut in_flight = FuturesUnordered::new();
-    let mut ready = BatchBuilder::of_at_most(ANSWER_BYTES);
+    let mut ready = BatchBuilder::for_responses();
     let mut open = true;
     let lifecycle = service.lifecycle().clone();
     let mut stopped = pin!(lifecycle.stopped());
@@ -50,16 +49,18 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            message = requests.message(), if open && in_flight.len() < IN_FLIGHT_MAX => match message {
-                Ok(Some(batch)) => match calls(batch) {
-                    Ok(calls) => in_flight.extend(calls.into_iter().map(|call| service.carry_out(&caller, call))),
+            message = requests.next(), if open && in_flight.len() < IN_FLIGHT_MAX => match message {
+                Some(Ok((batch, message))) => match calls(batch) {
+                    Ok(calls) => for call in calls {
+                        in_flight.push(message.for_nested_call().scope(service.carry_out(&caller, call)));
+                    },
                     Err(error) => {
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
                         return;
                     }
                 },
-                Ok(None) => open = false,
-                Err(_) => return,
+                None => open = false,
+                Some(Err(_)) => return,
             },
             () = &mut stopped, if open => open = false,
         }
@@ -95,7 +96,7 @@ impl TransactionsService {
                 answer.map(Answer::Commit)
             }
             None => Err(RequestError::Invalid {
-                reason: "field `call` is missing".into(),
+                reason: "field `call` is missing, or its lists are too long; nothing was applied".into(),
             }),
         };
         let answer = answer.unwrap_or_else(|error| Answer::Error(Box::new(status::error_to_wire(&error))));

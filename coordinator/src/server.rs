@@ -8,7 +8,8 @@ use crate::service::TransactionsService;
 use fulcrum_common::audit::Audit;
 use fulcrum_common::auth::{AuthenticationCheck, Guard};
 use fulcrum_common::lifecycle::{Lifecycle, ServiceThread};
-use fulcrum_common::listener::{self, ConnectionLimits, DeadlineLayer, Health};
+use fulcrum_common::listener::{self, CLIENT_WINDOW_BYTES, ConnectionLimits, DeadlineLayer, Health, MemoryLayer};
+use fulcrum_common::memory;
 use fulcrum_common::metadata::{ClusterStore, StoreError};
 use fulcrum_common::metrics::Metrics as Registry;
 use fulcrum_common::metrics_server::MetricsServer;
@@ -77,7 +78,7 @@ impl RunningCoordinator {
         let lifecycle = Lifecycle::of("coordinator");
         let (scraped, ready) = (registry.registry().clone(), lifecycle.readiness());
         let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), scraped, ready).await?;
-        let limits = ConnectionLimits::of(&config.connections, &registry)?;
+        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry)?;
         let parts = CoordinatorParts {
             config,
             store,
@@ -175,7 +176,6 @@ async fn serve(
     let groups = Arc::new(StreamedGroupClient::new(parts.table.clone(), backends));
     let bounds = Bounds {
         transactions_max: parts.config.transactions_max as usize,
-        ..Bounds::default()
     };
     let coordinator = Coordinator::start(groups, parts.table, clock.clone(), bounds, parts.metrics);
     let transactions = TransactionsService::new(
@@ -196,8 +196,9 @@ async fn serve(
             &parts.guard,
             transactions.into_server(),
         ));
-    let server = parts.config.connections.server();
-    let serving = server.serve_with_incoming_shutdown(DeadlineLayer::new(services.prepare()), incoming, async {
+    let server = parts.config.connections.server(CLIENT_WINDOW_BYTES);
+    let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), CLIENT_WINDOW_BYTES));
+    let serving = server.serve_with_incoming_shutdown(services, incoming, async {
         let _ = draining.await;
     });
     let stop = async {

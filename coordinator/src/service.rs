@@ -4,14 +4,18 @@ use crate::coordinator::Coordinator;
 use crate::pipeline;
 use fulcrum_common::audit::Audit;
 use fulcrum_common::auth::{Caller, Verb};
+use fulcrum_common::budget::Account;
 use fulcrum_common::lifecycle::Lifecycle;
 use fulcrum_common::limits::MAX_MESSAGE_BYTES;
+use fulcrum_common::listener::StreamMessages;
 use fulcrum_common::trace::{self, Span, SpanSide};
 use fulcrum_common::wire::batch::{TransactionPipelineRequest, TransactionPipelineResponse};
 use fulcrum_common::wire::rights::Needs;
 use fulcrum_common::wire::v1::transactions_server::{Transactions, TransactionsServer};
 use fulcrum_common::wire::{self, status, timeout, v1};
 use fulcrum_types::{CommitRequest, OutcomeRequest, RequestError, ResolveRequest, TraceContext, TransactionRead};
+use futures::stream::BoxStream;
+use prost::Message;
 use serde_json::json;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -21,6 +25,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum number of messages that the transport buffers for one stream.
 const MESSAGES_AHEAD: usize = 8;
+/// Room for the fields around a response in a pipeline.
+const ENVELOPE_BYTES: usize = 64;
 
 /// The `Transactions` service.
 #[derive(Clone)]
@@ -72,7 +78,13 @@ impl TransactionsService {
     ) -> Result<v1::TransactionReadResponse, RequestError> {
         request.check(caller)?;
         let read = TransactionRead::try_from(request)?;
-        Ok(self.coordinator.read_traced(read, until, trace).await?.into())
+        let response = v1::TransactionReadResponse::from(self.coordinator.read_traced(read, until, trace).await?);
+        // Each group limits only its own part. A larger response would end the pipeline that carries it.
+        if response.encoded_len() > MAX_MESSAGE_BYTES - ENVELOPE_BYTES {
+            let reason = format!("the values exceed the limit of {MAX_MESSAGE_BYTES} bytes; read fewer keys at a time");
+            return Err(RequestError::Invalid { reason });
+        }
+        Ok(response)
     }
 
     pub(crate) async fn commit_by(
@@ -136,7 +148,7 @@ impl Transactions for TransactionsService {
         respond_in(span, result)
     }
 
-    type PipelineStream = ReceiverStream<Result<TransactionPipelineResponse, Status>>;
+    type PipelineStream = BoxStream<'static, Result<TransactionPipelineResponse, Status>>;
 
     async fn pipeline(
         &self,
@@ -144,8 +156,10 @@ impl Transactions for TransactionsService {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let (answers, outbound) = mpsc::channel(MESSAGES_AHEAD);
         let caller = Caller::of(&request)?;
-        tokio::spawn(pipeline::serve(self.clone(), caller, request.into_inner(), answers));
-        Ok(Response::new(ReceiverStream::new(outbound)))
+        let messages = StreamMessages::of(&request);
+        let requests = messages.requests(request.into_inner());
+        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
+        Ok(Response::new(messages.responses(ReceiverStream::new(outbound))))
     }
 
     async fn get_outcome(

@@ -286,10 +286,7 @@ async fn a_commit_continues_after_its_call_is_dropped() {
 #[tokio::test]
 async fn a_read_is_cancelled_when_its_call_is_dropped() {
     let groups = FakeGroups::new(false);
-    let bounds = Bounds {
-        transactions_max: 1,
-        ..Bounds::default()
-    };
+    let bounds = Bounds { transactions_max: 1 };
     let (coordinator, _) = coordinator(groups.clone(), bounds);
     let read = || TransactionRead {
         id: attempt(1),
@@ -309,26 +306,6 @@ async fn a_read_is_cancelled_when_its_call_is_dropped() {
         coordinator.read(read(), until()).await.is_ok(),
         "the cancelled read did not release its slot"
     );
-}
-
-#[tokio::test]
-async fn a_commit_above_the_memory_limit_is_rejected() {
-    let groups = FakeGroups::new(false);
-    let bounds = Bounds {
-        bytes_max: 1,
-        ..Bounds::default()
-    };
-    let (coordinator, _) = coordinator(groups.clone(), bounds);
-    let call = tokio::spawn({
-        let coordinator = coordinator.clone();
-        async move { coordinator.commit(write_of(&NAMES), until()).await }
-    });
-    groups.until_asked("prepare", 2).await;
-    let refused = coordinator.commit(write_of(&["other"]), until()).await;
-    assert_eq!(refused, Err(RequestError::Overloaded));
-    groups.open.send_replace(true);
-    assert!(call.await.unwrap().is_ok());
-    assert!(coordinator.commit(write_of(&["other"]), until()).await.is_ok());
 }
 
 /// The coordinator tracks a transaction until all participants have resolved it, which can be after the response to the

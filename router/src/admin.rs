@@ -22,12 +22,14 @@ use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::{Caller, Guard, Verb};
 use fulcrum_common::keyspace::KeyspaceSpec;
 use fulcrum_common::lifecycle::Lifecycle;
+use fulcrum_common::listener::StreamMessages;
 use fulcrum_common::metadata::{ClusterStore, MetadataError, StoreError};
 use fulcrum_common::routing::{AttemptError, NodeClient, Primary, RoutingView};
 use fulcrum_common::wire::{internal, map, status, v1};
 use fulcrum_common::{Keyspace, MapError};
 use fulcrum_types::{Epoch, GroupId, NodeId, RequestError, Right};
 use futures::future::join_all;
+use futures::stream::BoxStream;
 use prost::Message;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -406,7 +408,7 @@ impl v1::admin_server::Admin for AdminService {
         Ok(Response::new(response))
     }
 
-    type WatchMapStream = ReceiverStream<Result<v1::ClusterMap, Status>>;
+    type WatchMapStream = BoxStream<'static, Result<v1::ClusterMap, Status>>;
 
     async fn watch_map(&self, request: Request<v1::WatchMapRequest>) -> Result<Response<Self::WatchMapStream>, Status> {
         let caller = Caller::of(&request)?;
@@ -434,7 +436,8 @@ impl v1::admin_server::Admin for AdminService {
                 }
             }
         });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        let messages = StreamMessages::of(&request);
+        Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }
 
     async fn failover_report(

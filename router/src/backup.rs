@@ -18,6 +18,7 @@ use crate::admin::{invalid, store_error};
 use crate::service::unexpected;
 use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::Verb;
+use fulcrum_common::budget::Account;
 use fulcrum_common::entropy::random_u64;
 use fulcrum_common::metadata::ClusterStore;
 use fulcrum_common::routing::{GroupClient, RoutingTable};
@@ -464,7 +465,7 @@ impl BackupService {
             cut,
         };
         let (pages, stream) = mpsc::channel(PAGES_AHEAD);
-        tokio::spawn(reader.run(request.start, pages));
+        Account::current().spawn(reader.run(request.start, pages));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

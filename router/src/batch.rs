@@ -11,7 +11,7 @@ use bytes::Bytes;
 use fulcrum_common::Keyspace;
 use fulcrum_common::key::{bytes_of, validate_batch};
 use fulcrum_common::routing::{ReadConsistency, understood};
-use fulcrum_common::wire::batch_get::limit_size;
+use fulcrum_common::wire::batch_get::BatchGetCollector;
 use fulcrum_common::wire::kv::KeyValues;
 use fulcrum_common::wire::v1;
 use fulcrum_types::{
@@ -23,9 +23,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The positions of some items in the batch, and their group's response.
-type PartResult = (Vec<usize>, Result<Answered, RequestError>);
-
 /// Maps each group to those of `positions` whose keys it owns.
 fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMap<GroupId, Vec<usize>> {
     let mut groups: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
@@ -36,15 +33,16 @@ fn by_group(keyspace: &Keyspace, keys: &[Bytes], positions: &[usize]) -> BTreeMa
     groups
 }
 
-/// Sends one request per group, which `part` creates from the positions of the group's keys. Returns the results in the
-/// order of the groups.
+/// Sends one request per group, which `part` creates from the positions of the group's keys. Passes each result to
+/// `done` as it arrives, with these positions.
 async fn run_parts(
     dispatch: &Arc<Dispatch>,
     keyspace: &Keyspace,
     keys: &[Bytes],
     asked_by: Option<TraceContext>,
     part: impl Fn(GroupId, &[usize]) -> RoutedRequest,
-) -> Vec<PartResult> {
+    mut done: impl FnMut(Vec<usize>, Result<Answered, RequestError>),
+) {
     let send = |(group, positions): (GroupId, Vec<usize>), in_doubt: bool, newest: Option<&Arc<Keyspace>>| {
         let mut request = part(group, &positions);
         request.in_doubt = in_doubt;
@@ -59,7 +57,6 @@ async fn run_parts(
     for first in by_group(keyspace, keys, &all) {
         in_flight.push(send(first, false, None));
     }
-    let mut results = Vec::with_capacity(in_flight.len());
     while let Some((group, positions, (result, in_doubt))) = in_flight.next().await {
         match result {
             Err(error @ RequestError::WrongGroup { .. }) => {
@@ -71,14 +68,12 @@ async fn run_parts(
                         in_flight.push(send(again, in_doubt, newest));
                     }
                 } else {
-                    results.push((group, (positions, Err(error))));
+                    done(positions, Err(error));
                 }
             }
-            result => results.push((group, (positions, result.and_then(understood)))),
+            result => done(positions, result.and_then(understood)),
         }
     }
-    results.sort_by_key(|(group, _)| *group);
-    results.into_iter().map(|(_, result)| result).collect()
 }
 
 pub(crate) async fn get(
@@ -87,11 +82,11 @@ pub(crate) async fn get(
     until: Instant,
     asked_by: Option<TraceContext>,
 ) -> Result<v1::BatchGetResponse, RequestError> {
-    use v1::batch_get_response::Item;
     validate_batch(request.keys.len(), request.keys.iter().map(Bytes::len).sum())?;
     service.catch_up(map_read(request.options.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     let consistency = ReadConsistency::decode(&keyspace, request.options)?;
+    let session = consistency.session.clone().map(Arc::new);
     let part = |group, positions: &[usize]| {
         let keys = positions.iter().map(|position| request.keys[*position].clone());
         RoutedRequest {
@@ -103,39 +98,31 @@ pub(crate) async fn get(
             until,
             passthrough: false,
             in_doubt: false,
-            session: consistency.session.clone(),
+            session: session.clone(),
         }
     };
-    let results = run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part).await;
-    let mut items = vec![Item::default(); request.keys.len()];
-    let mut receipts = Vec::with_capacity(results.len());
-    for (positions, result) in results {
-        match result.and_then(|answered| values(answered, positions.len())) {
-            Ok((values, receipt)) => {
-                receipts.push(receipt);
-                for (position, value) in positions.iter().zip(values) {
-                    items[*position] = value.into_item();
-                }
-            }
-            Err(error) => {
-                for position in positions {
-                    items[position] = Item::from(&error);
-                }
-            }
-        }
-    }
-    let mut response = v1::BatchGetResponse { items, receipts };
-    limit_size(&mut response);
-    Ok(response)
+    let mut collector = BatchGetCollector::new(request.keys.len());
+    let done = |positions: Vec<usize>, result: Result<Answered, RequestError>| {
+        collector.add(
+            &positions,
+            result.and_then(|answered| values(answered, positions.len())),
+        );
+    };
+    run_parts(&service.dispatch, &keyspace, &request.keys, asked_by, part, done).await;
+    Ok(collector.finish())
 }
 
-fn values(answered: Answered, expected: usize) -> Result<(Vec<KeyValues>, v1::Receipt), RequestError> {
+fn values(
+    answered: Answered,
+    expected: usize,
+) -> Result<(Vec<v1::batch_get_response::Item>, v1::Receipt), RequestError> {
     let values = KeyValues::of_answer(answered.answer).map_err(|other| unexpected(&other))?;
     if values.len() != expected {
         let reason = format!("the shard-node returned {} values for {expected} keys", values.len());
         return Err(RequestError::Unknown { reason });
     }
-    Ok((values, answered.receipt.into()))
+    let items = values.into_iter().map(KeyValues::into_item).collect();
+    Ok((items, answered.receipt.into()))
 }
 
 pub(crate) async fn write(
@@ -154,7 +141,7 @@ pub(crate) async fn write(
     service.catch_up(map_seen(request.session.as_ref()), until).await?;
     let keyspace = service.keyspace(&request.keyspace)?;
     keyspace.check_batch(&ops, request.write_quorum)?;
-    let session: Option<SessionToken> = request.session.map(Into::into);
+    let session = request.session.map(|token| Arc::new(SessionToken::from(token)));
     let key: Option<IdempotencyKey> = request.idempotency.map(TryInto::try_into).transpose()?;
     // Issue the key here and not for each part, because a part that is split again must keep it.
     let key_guard = key.is_none().then(|| service.dispatch.key_issuer.next());
@@ -172,24 +159,23 @@ pub(crate) async fn write(
         }
     };
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
-    let results = run_parts(&service.dispatch, &keyspace, &keys, asked_by, part).await;
     let mut items = vec![Item::default(); ops.len()];
-    let mut receipts = Vec::with_capacity(results.len());
-    for (positions, result) in results {
-        match result.and_then(written) {
-            Ok((outcomes, receipt)) => {
-                receipts.push(receipt.into());
-                for (position, outcome) in positions.iter().zip(outcomes) {
-                    items[*position] = outcome.into();
-                }
-            }
-            Err(error) => {
-                for position in positions {
-                    items[position] = Item::from(&error);
-                }
+    let mut receipts = Vec::<v1::Receipt>::new();
+    let done = |positions: Vec<usize>, result: Result<Answered, RequestError>| match result.and_then(written) {
+        Ok((outcomes, receipt)) => {
+            receipts.push(receipt.into());
+            for (position, outcome) in positions.iter().zip(outcomes) {
+                items[*position] = outcome.into();
             }
         }
-    }
+        Err(error) => {
+            for position in positions {
+                items[position] = Item::from(&error);
+            }
+        }
+    };
+    run_parts(&service.dispatch, &keyspace, &keys, asked_by, part, done).await;
+    receipts.sort_by_key(|receipt| receipt.group);
     Ok(v1::BatchWriteResponse { items, receipts })
 }
 
@@ -224,11 +210,15 @@ mod tests {
             let operation = Operation::Write(vec![WriteRequest::new(None, ops.collect())]);
             requests::write(keyspace.clone(), group, operation, until)
         };
-        let results = run_parts(&dispatch, &before, &keys, None, part).await;
+        let mut results = Vec::new();
+        run_parts(&dispatch, &before, &keys, None, part, |positions, _| {
+            results.push(positions)
+        })
+        .await;
         let all: Vec<usize> = (0..keys.len()).collect();
         let owners = by_group(&keyspace, &keys, &all);
         assert!(owners.len() > 1);
-        assert!(results.iter().map(|(positions, _)| positions).eq(owners.values()));
+        assert!(results.len() == owners.len() && owners.values().all(|positions| results.contains(positions)));
         let expected: Vec<_> = [(old, all)].into_iter().chain(owners).collect();
         assert_eq!(*sent.lock().unwrap(), expected);
     }

@@ -4,6 +4,7 @@ use fulcrum_common::audit::AuditConfig;
 use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::config::{ConfigError, Validate, check_deadline, check_listen, check_most, check_ports, duration};
 use fulcrum_common::listener::ConnectionsConfig;
+use fulcrum_common::memory::{self, ByteSize, REQUEST_MEMORY_MIN};
 use fulcrum_common::tls::TlsConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -35,6 +36,9 @@ pub struct RouterConfig {
     pub watched_groups_max: u32,
     /// Maximum number of transactions in flight. Further transactions are rejected as overload.
     pub transactions_max: u32,
+    /// Memory for the calls, requests and responses of all clients, for example `256MiB`. Default: half of the memory of
+    /// the machine or container, from 64 MiB to 256 MiB.
+    pub memory: Option<ByteSize>,
     /// Maximum number of client connections, and the timeouts after which dead ones are closed.
     pub connections: ConnectionsConfig,
     /// Authentication of clients. Operators configure it in the separate section `auth`.
@@ -61,6 +65,7 @@ impl Default for RouterConfig {
             requests_max: 20_000,
             watched_groups_max: 2_048,
             transactions_max: 4_000,
+            memory: None,
             connections: ConnectionsConfig::default(),
             auth: AuthConfig::default(),
             audit: AuditConfig::default(),
@@ -76,6 +81,7 @@ impl Validate for RouterConfig {
             check_listen("console_listen", console, self.insecure_listen || self.tls.is_on())?;
         }
         self.connections.validate()?;
+        memory::check_setting(self.memory, REQUEST_MEMORY_MIN)?;
         check_deadline("default_deadline", self.default_deadline)?;
         check_most("transactions_max", self.transactions_max, "transaction")?;
         check_most("requests_max", self.requests_max, "request")

@@ -9,8 +9,10 @@ use crate::key_issuer::{IdempotencyKeyGuard, KeyIssuer};
 use crate::metrics::{CompletedRequest, Metrics};
 use crate::proof::{self, Violation};
 use fulcrum_common::Keyspace;
+use fulcrum_common::budget::Account;
 use fulcrum_common::fair_queue::{FairQueue, Ticket, reply_cost};
-use fulcrum_common::key::{validate_keys, validate_writes};
+use fulcrum_common::key::{LimitError, validate_keys, validate_writes};
+use fulcrum_common::limits::MAX_KEY_BYTES;
 use fulcrum_common::log_rate_limiter::LogRateLimiter;
 use fulcrum_common::routing::{
     AttemptError, Attempts, Backends, InFlightRequest, RequestKind, RequestOwner, RoutedRequestRef, RoutingTable,
@@ -20,7 +22,7 @@ use fulcrum_common::trace::{self, Span};
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_types::{
     Answered, GroupId, KeyspaceId, Mode, Mono, NodeId, Operation, Participant, Query, ReadRequest, RequestError,
-    SessionToken, Slot, TraceContext, WriteRequest,
+    Selection, SessionToken, Slot, TraceContext, WriteRequest,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -87,7 +89,7 @@ pub(crate) struct RoutedRequest {
     /// its operations inherit the value.
     pub(crate) in_doubt: bool,
     /// The client's session. A one-key request takes the new owner's position from it if the key's slot moves.
-    pub(crate) session: Option<SessionToken>,
+    pub(crate) session: Option<Arc<SessionToken>>,
 }
 
 /// Callback for the result of a request. It is called exactly once, with the original request and the result.
@@ -99,6 +101,7 @@ impl<D: FnOnce(RoutedRequest, Result<Reply, RequestError>) + Send + 'static> Req
 struct ClientRequest<D> {
     in_flight: InFlightGuard,
     request: RoutedRequest,
+    account: Account,
     span: Span,
     /// The idempotency key that the router issued if the write had no key.
     _key_guard: Option<Box<IdempotencyKeyGuard>>,
@@ -132,6 +135,10 @@ impl Drop for InFlightGuard {
 impl<D: RequestCallback> RequestOwner for ClientRequest<D> {
     fn request(&self) -> RoutedRequestRef<'_> {
         self.request.borrowed(self.span.context())
+    }
+
+    fn account(&self) -> &Account {
+        &self.account
     }
 
     fn routes(&self) -> (&RoutingTable, &Backends) {
@@ -380,6 +387,7 @@ impl Dispatch {
         let mut submitted = ClientRequest {
             in_flight,
             request,
+            account: Account::current(),
             span: trace::follow(trace::SpanSide::Client, "forward", asked_by),
             _key_guard: key_guard.map(Box::new),
             earlier_time: Duration::ZERO,
@@ -517,6 +525,7 @@ impl Dispatch {
 
     /// Runs a request that the router itself originates, until it completes. It is not counted as a client request.
     pub(crate) async fn run_uncounted(&self, request: &RoutedRequest, started: Instant) -> Result<Reply, RequestError> {
+        within_limits(&request.operation)?;
         let mut attempts = Attempts::new(request.group, request.kind, 0);
         let next = attempts.next(&self.table.view());
         let reply = request
@@ -570,17 +579,27 @@ impl Dispatch {
 fn within_limits(operation: &Operation) -> Result<(), RequestError> {
     match operation {
         Operation::Write(requests) => validate_writes(requests.iter().flat_map(|request| &request.ops))?,
-        Operation::Read(ReadRequest {
-            query: Query::Get { keys, .. },
-            ..
-        }) => validate_keys(keys)?,
-        Operation::Read(_)
-        | Operation::Transaction(_)
-        | Operation::Outcome { .. }
-        | Operation::Cut(_)
-        | Operation::Move(_) => {}
+        Operation::Read(read) => match &read.query {
+            Query::Get { keys, .. } => validate_keys(keys)?,
+            Query::Scan { start, end, .. } | Query::Current { start, end, .. } => {
+                validate_bound(start).and(validate_bound(end))?;
+            }
+            Query::Changes(query) => match &query.selection {
+                Selection::Key(bound) | Selection::Prefix(bound) => validate_bound(bound)?,
+                Selection::All => {}
+            },
+        },
+        Operation::Transaction(_) | Operation::Outcome { .. } | Operation::Cut(_) | Operation::Move(_) => {}
     }
     Ok(())
+}
+
+/// Checks an end of a range, which goes to every group. The successor of the longest key is one byte longer.
+fn validate_bound(bound: &[u8]) -> Result<(), LimitError> {
+    match bound.len() > MAX_KEY_BYTES + 1 {
+        true => Err(LimitError::KeyTooLong(bound.len())),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]

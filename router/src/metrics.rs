@@ -287,7 +287,7 @@ pub(crate) fn cause(error: &RequestError) -> &'static str {
         | RequestError::NoQuorum { .. }
         | RequestError::NoDataLeft => "no_quorum",
         RequestError::NotPrimary { .. } | RequestError::NotReady | RequestError::Fenced => "fenced",
-        RequestError::Overloaded => "overload",
+        RequestError::Overloaded | RequestError::Throttled { .. } => "overload",
         RequestError::WrongGroup { .. }
         | RequestError::SlotMoving
         | RequestError::Unreachable { .. }

@@ -4,8 +4,10 @@
 //! in one request message are coalesced (see [`crate::coalesce`]). An operation whose trace is recorded is not
 //! coalesced.
 //!
-//! The task stops reading the stream while too many operations are in flight or while the client does not read its
-//! responses. When the router shuts down, the task rejects new operations, answers those in flight and ends the
+//! The task stops reading the stream while too many operations are in flight, while their memory is spent, or while the
+//! client does not read its responses.
+//!
+//! When the router shuts down, the task rejects new operations, answers those in flight and ends the
 //! stream. The client then continues on another router.
 
 use crate::coalesce::{CoalescedRequest, Coalescer, SingleGet, SingleWrite, split};
@@ -14,40 +16,37 @@ use crate::key_issuer::IdempotencyKeyGuard;
 use crate::requests;
 use crate::service::{KvService, map_read, map_seen, misplaced};
 use fulcrum_common::auth::Caller;
-use fulcrum_common::budget::{Budget, Share};
-use fulcrum_common::key::{bytes_of, validate_key};
+use fulcrum_common::budget::Account;
+use fulcrum_common::key::validate_key;
 use fulcrum_common::limits;
+use fulcrum_common::listener::Batches;
 use fulcrum_common::routing::{ReadConsistency, RoutingView};
 use fulcrum_common::trace::{self, Span, SpanSide};
-use fulcrum_common::wire::batch::{
-    ANSWER_BYTES, BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse, payload_bytes,
-};
+use fulcrum_common::wire::batch::{BatchBuilder, PassthroughKind, PipelineRequest, PipelineResponse};
 use fulcrum_common::wire::kv::SingleKeyWrite;
 use fulcrum_common::wire::rights::Needs;
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_common::wire::v1::pipeline_op::Op;
 use fulcrum_common::wire::{self, status, timeout, v1};
 use fulcrum_types::{ErrorAction, MapVersion, RequestError, SessionToken, TraceContext};
+use futures::StreamExt;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Maximum number of operations in flight per pipeline. Above this limit, the router stops reading the stream.
 const IN_FLIGHT_MAX: usize = 4096;
 /// The same limit while the router is crowded. A client that is rejected instead can send again at once, without end.
 const IN_FLIGHT_MAX_IF_CROWDED: usize = 64;
-/// Maximum bytes of keys and values in flight per pipeline. Above this limit, the router stops reading the stream.
-const IN_FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Responses that wait to be sent to the client.
 struct Outbox {
     answers: Mutex<Answers>,
     filled: Notify,
-    budget: Budget,
     /// Cancelled when the stream has ended. Responses are no longer needed then.
     gone: CancellationToken,
 }
@@ -61,11 +60,10 @@ impl Outbox {
     fn new() -> Self {
         Self {
             answers: Mutex::new(Answers {
-                batch: BatchBuilder::of_at_most(ANSWER_BYTES),
+                batch: BatchBuilder::for_responses(),
                 count: 0,
             }),
             filled: Notify::new(),
-            budget: Budget::new(IN_FLIGHT_BYTES_MAX),
             gone: CancellationToken::new(),
         }
     }
@@ -138,17 +136,15 @@ impl Outbox {
 struct PipelineWaiter {
     id: u64,
     kind: PassthroughKind,
-    share: Share,
     outbox: Arc<Outbox>,
     span: Span,
 }
 
 impl PipelineWaiter {
-    fn new(id: u64, kind: PassthroughKind, bytes: usize, outbox: &Arc<Outbox>) -> Self {
+    fn new(id: u64, kind: PassthroughKind, outbox: &Arc<Outbox>) -> Self {
         Self {
             id,
             kind,
-            share: outbox.budget.take(bytes),
             outbox: outbox.clone(),
             span: Span::none(),
         }
@@ -160,7 +156,6 @@ impl PipelineWaiter {
     }
 
     fn respond(self, result: Result<Reply, RequestError>) {
-        drop(self.share);
         self.span.end(result.as_ref().err());
         self.outbox.deliver(self.id, self.kind, result);
     }
@@ -179,7 +174,7 @@ fn refused(id: u64, error: &RequestError) -> v1::PipelineAnswer {
 pub(crate) async fn serve(
     service: KvService,
     caller: Caller,
-    mut requests: Streaming<PipelineRequest>,
+    mut requests: Batches<v1::PipelineOp>,
     answers: mpsc::Sender<Result<PipelineResponse, Status>>,
 ) {
     let outbox = Arc::new(Outbox::new());
@@ -199,16 +194,16 @@ pub(crate) async fn serve(
                     }
                 }
             }
-            message = requests.message(), if open && in_flight < service.pipeline_limit() && !outbox.budget.is_spent() => match message {
-                Ok(Some(batch)) => match service.take_in(&caller, batch, &outbox, stopping) {
+            message = requests.next(), if open && in_flight < service.pipeline_limit() => match message {
+                Some(Ok((batch, account))) => match account.enter(|| service.take_in(&caller, batch, &outbox, stopping)) {
                     Ok(count) => in_flight += count,
                     Err(error) => {
                         let _ = answers.send(Err(status::error_to_status(&error))).await;
                         return;
                     }
                 },
-                Ok(None) => open = false,
-                Err(_) => return,
+                None => open = false,
+                Some(Err(_)) => return,
             },
             () = &mut stopped, if !stopping => stopping = true,
         }
@@ -286,20 +281,21 @@ impl KvService {
                 ms => timeout::in_time(Duration::from_millis(coarse(ms).into())).min(timeout::LONGEST_DEADLINE),
             };
         let Some(op) = op.op else {
-            let reason = "an operation in the pipeline is missing its op field".into();
+            let reason =
+                "an operation in the pipeline lacks its op field, or its lists are too long; it was not applied".into();
             return outbox.deliver(id, PassthroughKind::Get, Err(RequestError::Invalid { reason }));
         };
         let seen = map_of(&op);
         let span = begin(&op, trace);
         match op {
             _ if view.map.version() < seen => {
-                let waiter = PipelineWaiter::new(id, kind_of(&op), payload_bytes(&op), outbox);
+                let waiter = PipelineWaiter::new(id, kind_of(&op), outbox);
                 self.submit_later(seen, op, until, waiter.traced(span));
             }
             // An operation with a recorded trace is sent alone, because a coalesced request has a single span for all
             // operations.
             _ if span.context().is_some() => {
-                let waiter = PipelineWaiter::new(id, kind_of(&op), payload_bytes(&op), outbox);
+                let waiter = PipelineWaiter::new(id, kind_of(&op), outbox);
                 self.submit(view, now, op, until, waiter.traced(span));
             }
             // A get with an invalid key is sent alone, so that the error affects no other operation.
@@ -312,7 +308,7 @@ impl KvService {
                 Err(error) => outbox.deliver(id, PassthroughKind::Get, Err(error)),
             },
             Op::Get(get) => {
-                let waiter = PipelineWaiter::new(id, PassthroughKind::Get, get.key.len(), outbox);
+                let waiter = PipelineWaiter::new(id, PassthroughKind::Get, outbox);
                 self.submit(view, now, Op::Get(get), until, waiter);
             }
             Op::Put(put) => self.coalesce_write(view, now, id, put.try_into(), until, coalescer, outbox),
@@ -338,7 +334,7 @@ impl KvService {
         let (keyspace, write) = match decoded {
             Ok((keyspace, write)) if write.check(keyspace).is_ok() => (keyspace, write),
             Ok((keyspace, write)) => {
-                let waiter = PipelineWaiter::new(id, PassthroughKind::Write, bytes_of(&write.op), outbox);
+                let waiter = PipelineWaiter::new(id, PassthroughKind::Write, outbox);
                 return self.submit_request(view, now, Ok(requests::write_alone(keyspace, write, until)), waiter);
             }
             Err(error) => return outbox.deliver(id, PassthroughKind::Write, Err(error)),
@@ -361,7 +357,7 @@ impl KvService {
     /// operation if the stream ends first.
     fn submit_later(&self, seen: MapVersion, op: Op, until: Instant, waiter: PipelineWaiter) {
         let (service, gone) = (self.clone(), waiter.outbox.gone.clone());
-        tokio::spawn(async move {
+        Account::current().spawn(async move {
             match gone.run_until_cancelled(service.catch_up(seen, until)).await {
                 None => {}
                 Some(Ok(())) => {
@@ -404,15 +400,13 @@ impl KvService {
     /// each other when the key's slot moves.
     fn submit_in_turn(&self, writes: Vec<CoalescedRequest>, outbox: &Arc<Outbox>) {
         let (dispatch, outbox) = (self.dispatch.clone(), outbox.clone());
-        let share = outbox.budget.take(writes.iter().map(|write| write.bytes).sum());
-        tokio::spawn(async move {
+        Account::current().spawn(async move {
             for mut write in writes {
-                write.request.session = write.sessions.pop().flatten();
+                write.request.session = write.sessions.pop().flatten().map(Arc::new);
                 write.request.follow_slot(&dispatch.table.view());
                 let result = dispatch.run(write.request, None).await;
                 outbox.deliver(write.ids[0], write.kind, result);
             }
-            drop(share);
         });
     }
 
@@ -422,21 +416,18 @@ impl KvService {
             kind,
             ids,
             mut sessions,
-            bytes,
             key_guards,
         } = coalesced;
         if let [id] = ids[..] {
-            let waiter = PipelineWaiter::new(id, kind, bytes, outbox);
-            request.session = sessions.pop().flatten();
+            let waiter = PipelineWaiter::new(id, kind, outbox);
+            request.session = sessions.pop().flatten().map(Arc::new);
             return self.dispatch.submit(view, now, request, |_, result| {
                 drop(key_guards);
                 waiter.respond(result);
             });
         }
-        let (share, outbox) = (outbox.budget.take(bytes), outbox.clone());
-        let dispatch = self.dispatch.clone();
+        let (dispatch, outbox) = (self.dispatch.clone(), outbox.clone());
         self.dispatch.submit(view, now, request, move |request, result| {
-            drop(share);
             let left = match request.must_split(&result) {
                 true => (0..ids.len()).collect(),
                 false => outbox.deliver_to_all(&ids, kind, result),
@@ -464,13 +455,13 @@ fn send_alone(
     // Keep all router-issued idempotency keys in flight until the last operation completes. Otherwise the low-water
     // mark could advance, and a group could drop an outcome that a retry needs.
     let key_guards = Arc::new(key_guards);
-    for (place, ((bytes, mut request), (id, session))) in split(request).into_iter().zip(operations).enumerate() {
+    for (place, (mut request, (id, session))) in split(request).into_iter().zip(operations).enumerate() {
         if left.binary_search(&place).is_err() {
             continue;
         }
-        request.session = session;
+        request.session = session.map(Arc::new);
         request.follow_slot(&view);
-        let (waiter, key_guards) = (PipelineWaiter::new(id, kind, bytes, outbox), key_guards.clone());
+        let (waiter, key_guards) = (PipelineWaiter::new(id, kind, outbox), key_guards.clone());
         dispatch.submit(&view, now, request, |_, result| {
             drop(key_guards);
             waiter.respond(result);

@@ -29,7 +29,7 @@ pub(crate) fn get(view: &RoutingView, request: v1::GetRequest, until: Instant) -
         until,
         passthrough: true,
         in_doubt: false,
-        session: consistency.session,
+        session: consistency.session.map(Arc::new),
     })
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn write_alone(keyspace: &Arc<Keyspace>, decoded: SingleKeyWrite, unt
     let (operation, session) = decoded.into_operation(group);
     RoutedRequest {
         passthrough: true,
-        session,
+        session: session.map(Arc::new),
         ..write(keyspace.clone(), group, operation, until)
     }
 }

@@ -19,7 +19,8 @@ use fulcrum_common::clock::Clock;
 use fulcrum_common::error::StartError;
 use fulcrum_common::lifecycle::{Lifecycle, ServiceThread};
 use fulcrum_common::limits;
-use fulcrum_common::listener::{self, ConnectionLimits, DeadlineLayer, Health};
+use fulcrum_common::listener::{self, CLIENT_WINDOW_BYTES, ConnectionLimits, DeadlineLayer, Health, MemoryLayer};
+use fulcrum_common::memory;
 use fulcrum_common::metadata::{ClusterStore, StoreError};
 use fulcrum_common::metrics::Metrics as Registry;
 use fulcrum_common::metrics_server::MetricsServer;
@@ -167,7 +168,7 @@ impl Router {
         let lifecycle = Lifecycle::of("router");
         let (scraped, ready) = (registry.registry().clone(), lifecycle.readiness());
         let metrics_server = MetricsServer::start_if(config.metrics_listen, tls.as_ref(), scraped, ready).await?;
-        let limits = ConnectionLimits::of(&config.connections, &registry)?;
+        let limits = ConnectionLimits::of(&config.connections, memory::for_requests(config.memory), &registry)?;
         let (stop, stopped) = oneshot::channel::<Stop>();
         let (inspectors, inspector) = watch::channel(None);
         let parts = RouterParts {
@@ -267,7 +268,6 @@ async fn serve(
     let default_deadline = config.default_deadline;
     let bounds = Bounds {
         transactions_max: config.transactions_max as usize,
-        ..Bounds::default()
     };
     let table = dispatch.table.clone();
     // Transactions and backups use the same streams to the shard-nodes as all other requests.
@@ -333,8 +333,9 @@ async fn serve(
             &guard,
             BackupServer::new(backup).max_decoding_message_size(limits::MAX_MESSAGE_BYTES),
         ));
-    let server = config.connections.server();
-    let serving = server.serve_with_incoming_shutdown(DeadlineLayer::new(services.prepare()), incoming, async {
+    let server = config.connections.server(CLIENT_WINDOW_BYTES);
+    let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), CLIENT_WINDOW_BYTES));
+    let serving = server.serve_with_incoming_shutdown(services, incoming, async {
         let _ = draining.await;
     });
     let stop = async {

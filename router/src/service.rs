@@ -8,7 +8,9 @@ use crate::scan;
 use crate::watch::{self, WatchLimiter};
 use fulcrum_common::Keyspace;
 use fulcrum_common::auth::Caller;
+use fulcrum_common::budget::Account;
 use fulcrum_common::lifecycle::Lifecycle;
+use fulcrum_common::listener::StreamMessages;
 use fulcrum_common::routing::{ClusterClock, RoutingView, understood};
 use fulcrum_common::trace::{self, Span, SpanSide};
 use fulcrum_common::wire::batch::{PipelineRequest, PipelineResponse};
@@ -16,7 +18,6 @@ use fulcrum_common::wire::rights::permitted;
 use fulcrum_common::wire::shard::Reply;
 use fulcrum_common::wire::{self, status, timeout, v1};
 use fulcrum_types::{Answer, Answered, MapVersion, Receipt, RecordedOutcome, RequestError};
-use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
 use std::sync::Arc;
@@ -268,18 +269,19 @@ impl v1::kv_server::Kv for KvService {
             Err(error) => return end(span, Err(error)),
         };
         let context = span.context();
-        tokio::spawn(scan.under(span).run(pages));
+        Account::current().spawn(scan.under(span).run(pages));
         wire::trace::add_to_response(context, Ok(Response::new(ReceiverStream::new(stream))))
     }
 
-    type WatchStream = ReceiverStream<Result<v1::WatchResponse, Status>>;
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         // The span covers only the opening of the watch, because the stream can stay open indefinitely.
         let span = begin(&request, "fulcrum.v1.Kv/Watch", "Watch");
         let ends = timeout::asked(&request).map(|time| Instant::now() + time);
+        let messages = StreamMessages::of(&request);
         let opened = watch::open(self, permitted(request)?, ends, span.context()).await;
-        end(span, opened)
+        end(span, opened.map(|changes| messages.responses(changes)))
     }
 
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
@@ -290,8 +292,10 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let caller = Caller::of(&request)?;
         let (answers, stream) = mpsc::channel(4);
-        tokio::spawn(pipeline::serve(self.clone(), caller, request.into_inner(), answers));
-        Ok(Response::new(ReceiverStream::new(stream).boxed()))
+        let messages = StreamMessages::of(&request);
+        let requests = messages.requests(request.into_inner());
+        Account::current().spawn(pipeline::serve(self.clone(), caller, requests, answers));
+        Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }
 
     async fn get_outcome(

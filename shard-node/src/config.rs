@@ -9,7 +9,7 @@ use fulcrum_common::ClusterId;
 use fulcrum_common::auth::AuthConfig;
 use fulcrum_common::config::{ConfigError, Validate, check_ports, duration, invalid};
 use fulcrum_common::listener::ConnectionsConfig;
-use fulcrum_common::memory::ByteSize;
+use fulcrum_common::memory::{ByteSize, check_setting};
 use fulcrum_common::tls::TlsConfig;
 use fulcrum_replication::SlowLimits;
 use fulcrum_types::NodeId;
@@ -165,7 +165,7 @@ impl Default for LimitsConfig {
             outstanding_requests: 32_768,
             outstanding_per_stream: 8_192,
             queued_peer_messages: 16_384,
-            queued_bytes_per_peer: 64 * 1024 * 1024,
+            queued_bytes_per_peer: 32 * 1024 * 1024,
             move_rate_min: ByteSize(fulcrum_slot_move::Settings::default().min_rate),
         }
     }
@@ -258,12 +258,7 @@ impl Validate for ShardNodeConfig {
             );
             return Err(invalid("listen", reason));
         }
-        if let Some(memory) = self.memory.filter(|memory| *memory < MEMORY_MIN) {
-            return Err(invalid(
-                "memory",
-                format!("{memory} is below the minimum of {MEMORY_MIN}"),
-            ));
-        }
+        check_setting(self.memory, MEMORY_MIN)?;
         self.limits.validate()?;
         self.connections.validate()?;
         self.slow_replicas.validate()?;

@@ -4,7 +4,7 @@ use crate::service::{KvService, ServiceContext, ShardService};
 use crate::transport::PeerService;
 use fulcrum_common::auth::{AuthenticationCheck, Guard};
 use fulcrum_common::limits::MAX_MESSAGE_BYTES;
-use fulcrum_common::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health};
+use fulcrum_common::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health, MemoryLayer};
 use fulcrum_common::metadata::MetadataPeerService;
 use fulcrum_common::tls::{Acceptor, OnlyServices, connections};
 use fulcrum_common::wire::internal::metadata_peer_server::MetadataPeerServer;
@@ -19,8 +19,8 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-/// Maximum number of concurrent calls on one connection. The client delays further calls.
-const CALLS_PER_CONNECTION: u32 = 4096;
+/// HTTP/2 window of a stream. It is large, because one stream carries all traffic of a router or a peer.
+const WINDOW_BYTES: u32 = 1024 * 1024;
 const SERVICES: &[&str] = &[
     KvServer::<KvService>::NAME,
     ShardServer::<ShardService>::NAME,
@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let peers = PeerServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let (health, health_service) = Health::serving(SERVICES).await;
-    let server = config.server().max_concurrent_streams(Some(CALLS_PER_CONNECTION));
+    let server = config.server(WINDOW_BYTES);
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))
         .add_service(InterceptedService::new(
             AuthenticationCheck::for_services(&guard, shard),
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
         closing.cancelled().await;
         health.stops().await;
     };
-    let services = DeadlineLayer::new(services.prepare());
+    let services = DeadlineLayer::new(MemoryLayer::new(services.prepare(), WINDOW_BYTES));
     let incoming = connections(listener, acceptor, limits);
     let serving = server.serve_with_incoming_shutdown(services, incoming, stop);
     serving

@@ -1,7 +1,7 @@
 //! Divides the setting `memory` among the parts of a node that keep data in memory.
 
 use crate::storage::DiskOptions;
-use fulcrum_common::memory::{ByteSize, available};
+use fulcrum_common::memory::{ByteSize, REQUEST_MEMORY_MIN, available};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -33,6 +33,11 @@ pub(crate) struct MemoryShares {
     pub(crate) hot_records: usize,
     /// Limits of the storage engine: the block cache size and the amount of changes between two checkpoints.
     pub(crate) engine: DiskOptions,
+    /// Memory for the calls of clients that do not use a router. It comes on top of the setting.
+    pub(crate) direct_calls: ByteSize,
+    /// Limit for large requests that are not answered yet. Their log entries, journal batches and messages to peers
+    /// need several times as much, on top of the setting.
+    pub(crate) large_requests: usize,
 }
 
 impl MemoryShares {
@@ -52,6 +57,8 @@ impl MemoryShares {
                 checkpoint_bytes: (memory.0 / 16).min(CHECKPOINT_MAX),
                 ..DiskOptions::default()
             },
+            direct_calls: memory.max(REQUEST_MEMORY_MIN).min(ByteSize(512 * MIB)),
+            large_requests: bytes((memory.0 / 16).clamp(8 * MIB, 32 * MIB)),
         }
     }
 }
@@ -68,6 +75,7 @@ mod tests {
                 applied_state,
                 hot_records,
                 engine,
+                ..
             } = MemoryShares::of(memory);
             let changes = 2 * 3 * engine.checkpoint_bytes;
             let all = 2 * applied_state as u64 + hot_records as u64 + engine.cache_bytes + changes;

@@ -12,7 +12,7 @@ use crate::listen::{failure, serve};
 use crate::metrics::{MoveMetrics, NodeMetrics, PlacementMetrics};
 use crate::node::{Boot, GroupStatus, Node, NodeSettings};
 use crate::server::{Orders, Started};
-use crate::service::ServiceContext;
+use crate::service::{RequestBudgets, ServiceContext};
 use crate::slot_moves::{MoveRunner, ScaleReports};
 use crate::storage::{DataDirectoryOwner, DiskBackend, StorageError, Store};
 use crate::transport::{LocalPeer, Network, PeerIncarnations, PeerService, Transport};
@@ -285,7 +285,8 @@ async fn start(
     let guard = Guard::open(&config.auth, clock.clone(), metrics.served())?;
     guard.warn_if_open(config.listen);
     let tls = Tls::open(&config.tls, metrics.served())?;
-    let limits = ConnectionLimits::of(&config.connections, metrics.served())?;
+    let memory = config.memory_shares();
+    let limits = ConnectionLimits::of(&config.connections, memory.direct_calls, metrics.served())?;
     let dialer = Dialer::of(tls.as_ref());
     let inbox = Arc::new(Inbox::new(config.bounds()));
     let (failpoints, watcher) = Failpoints::of(config.failpoints.as_deref()).unzip();
@@ -374,6 +375,7 @@ async fn start(
         clock: clock.clone(),
         default_deadline: config.times.default_deadline,
         outstanding_per_stream: config.limits.outstanding_per_stream,
+        budgets: RequestBudgets::new(memory.large_requests),
     };
     let peers = PeerService {
         local,

@@ -243,7 +243,7 @@ impl Runner {
                     Ok(None) => return StreamEnd::Broken(AttemptError::Lost("the server closed the stream".into())),
                     Err(status) => return StreamEnd::Broken(rpc::lost(&status)),
                 },
-                permit = messages.reserve(), if !self.waiting.is_empty() => match permit {
+                permit = messages.reserve(), if !self.waiting.is_empty() || !self.message.is_empty() => match permit {
                     Ok(permit) => permit.send(self.message()),
                     Err(_) => return StreamEnd::Broken(AttemptError::Lost("the stream broke".into())),
                 },
@@ -264,7 +264,7 @@ impl Runner {
     fn message(&mut self) -> PipelineRequest {
         let now = Instant::now();
         let mut count = 0;
-        while count < BATCH && self.message.bytes() < BATCH_BYTES {
+        while count < BATCH && self.message.queued_bytes() < BATCH_BYTES {
             let Some(mut queued) = self.waiting.pop_front() else {
                 break;
             };
@@ -282,7 +282,10 @@ impl Runner {
             queued.op.id = self.next_id;
             queued.op.deadline_ms = u32::try_from(left).unwrap_or(u32::MAX);
             self.message.push(&queued.op);
-            self.in_flight.insert(self.next_id, queued);
+            match self.message.remove_oversized() {
+                Some(error) => queued.reply(Err(FinalError::Rejected(error.into()))),
+                None => self.in_flight.insert(self.next_id, queued),
+            }
         }
         self.message.take()
     }
@@ -345,6 +348,7 @@ impl Runner {
 
     /// Handles a broken stream. Requests that were in flight return to the front of the queue, in their old order.
     fn all_failed(&mut self, failure: AttemptError) {
+        self.message = BatchBuilder::default();
         let in_flight = self.in_flight.extract(|_, _| true);
         for (_, mut queued) in in_flight.into_iter().rev() {
             match queued.retries.after(failure.clone()) {

@@ -4,8 +4,10 @@
 //! streams and watches. A connection above the limit is closed at once, before anything is read from it. The client
 //! then connects to another server or retries later.
 
+use crate::budget::{ClientConnection, Pools};
 use crate::config::{ConfigError, Validate, duration, invalid};
 use crate::log_rate_limiter::LogRateLimiters;
+use crate::memory::ByteSize;
 use crate::metrics::{MetricError, Metrics};
 use crate::open_files;
 use prometheus::IntCounter;
@@ -24,6 +26,15 @@ use tonic::transport::Server;
 /// If a server stalls for some seconds, all calls that timed out meanwhile arrive already cancelled. h2's default limit
 /// is 20, so h2 would mistake these calls for an attack.
 const CANCELLED_BEFORE_ACCEPT_MAX: usize = 20_000;
+
+/// Maximum number of concurrent calls on one connection. The client delays further calls.
+const CALLS_PER_CONNECTION: u32 = 4096;
+/// HTTP/2 window of a stream at a router or coordinator. A client can send this much before the server has memory for
+/// its request.
+pub const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
+/// HTTP/2 window of a connection. It is the largest possible, because streams that wait for memory would otherwise use
+/// it up and block the streams that have memory. The budget counts the windows of the waiting streams instead.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// Connection settings of a service: the section `connections`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,42 +82,60 @@ impl Validate for ConnectionsConfig {
 
 impl ConnectionsConfig {
     /// Returns a server builder with keepalive pings enabled. The server closes the connections of clients that do not
-    /// answer the pings. A call that times out does not close its connection.
+    /// answer the pings. A call that times out does not close its connection. `window_bytes` is the HTTP/2 window of
+    /// one stream.
     #[must_use]
-    pub fn server(&self) -> Server {
+    pub fn server(&self, window_bytes: u32) -> Server {
         Server::builder()
+            .max_concurrent_streams(Some(CALLS_PER_CONNECTION))
+            .initial_stream_window_size(window_bytes)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_max_pending_accept_reset_streams(Some(CANCELLED_BEFORE_ACCEPT_MAX))
             .http2_keepalive_interval(Some(self.ping_every))
             .http2_keepalive_timeout(Some(self.pong_within))
     }
 }
 
-/// Permit that a connection holds while it is open.
-pub(crate) type Place = OwnedSemaphorePermit;
+/// What a connection holds while it is open: a permit of the port, and its entry in the memory budget.
+#[derive(Debug)]
+pub struct Place {
+    _permit: OwnedSemaphorePermit,
+    pub(crate) client: Arc<ClientConnection>,
+}
 
-/// Connection limit of one port.
+/// Connection limit and memory budget of one port.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
     max: usize,
     places: Arc<Semaphore>,
     refused: IntCounter,
+    pools: Arc<Pools>,
+    evicted: IntCounter,
     log_limiters: Arc<LogRateLimiters>,
 }
 
 impl ConnectionLimits {
-    /// Creates the limit. A metric of the service counts rejected connections.
+    /// Creates the limits and their metrics. All calls of clients share `memory`.
     ///
     /// # Errors
     /// If the metric is already registered.
-    pub fn of(config: &ConnectionsConfig, metrics: &Metrics) -> Result<Self, MetricError> {
+    pub fn of(config: &ConnectionsConfig, memory: ByteSize, metrics: &Metrics) -> Result<Self, MetricError> {
         let help = "Connections refused because the port was at connections.max or the process was low on open files.";
         let refused = metrics.counter("fulcrum_connections_refused_total", help, &[])?;
+        let help = "Connections closed because they held memory that other clients were waiting for.";
+        let evicted = metrics.counter("fulcrum_connections_evicted_total", help, &[])?;
+        let pools = Pools::new(memory.bytes());
+        let (help, measured) = ("Memory that the calls of clients hold or have reserved.", pools.clone());
+        let used = move || i64::try_from(measured.used()).unwrap_or(i64::MAX);
+        metrics.gauge_read_by("fulcrum_request_memory_bytes", help, used)?;
         let room = usize::try_from(open_files::for_connections()).unwrap_or(usize::MAX);
         let max = room.min(config.max as usize);
         Ok(Self {
             max,
             places: Arc::new(Semaphore::new(max)),
             refused: refused.with_label_values(&[] as &[&str]),
+            pools,
+            evicted: evicted.with_label_values(&[] as &[&str]),
             log_limiters: Arc::default(),
         })
     }
@@ -129,7 +158,25 @@ impl ConnectionLimits {
                 );
             }
         }
-        place
+        place.map(|_permit| Place {
+            _permit,
+            client: self.pools.connection(peer),
+        })
+    }
+
+    /// Advances the time of the memory budget, and reports the connections that it evicts.
+    pub(crate) fn tick(&self) {
+        for peer in self.pools.tick() {
+            self.evicted.inc();
+            if let Some(suppressed) = self.log_limiters.admits("evictions") {
+                tracing::warn!(
+                    %peer,
+                    suppressed,
+                    "closed a connection that held too much memory for too long; its writes in flight may have been \
+                     applied; check whether the client sends and reads promptly, or raise the setting `memory`"
+                );
+            }
+        }
     }
 }
 
@@ -168,7 +215,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_above_the_limit_is_closed_and_counted() {
         let (listener, address) = listening().await;
-        let limits = ConnectionLimits::of(&one(), &Metrics::new()).unwrap();
+        let limits = ConnectionLimits::of(&one(), crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
         let refused = limits.refused.clone();
         let mut incoming = std::pin::pin!(connections(listener, None, limits));
         let _first = TcpStream::connect(address).await.unwrap();
@@ -197,11 +244,15 @@ mod tests {
             ..one()
         };
         let (listener, address) = listening().await;
-        let limits = ConnectionLimits::of(&config, &Metrics::new()).unwrap();
+        let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
         let (_health, service) = Health::serving(&[]).await;
         let incoming = connections(listener, None, limits.clone());
         let routes = Routes::new(service).prepare();
-        tokio::spawn(config.server().serve_with_incoming(routes, incoming));
+        tokio::spawn(
+            config
+                .server(crate::listener::CLIENT_WINDOW_BYTES)
+                .serve_with_incoming(routes, incoming),
+        );
 
         let mut dead = TcpStream::connect(address).await.unwrap();
         dead.write_all(PREFACE).await.unwrap();
@@ -233,11 +284,15 @@ mod tests {
                 let (listener, address) = listening().await;
                 reported.send(address).unwrap();
                 let config = ConnectionsConfig::default();
-                let limits = ConnectionLimits::of(&config, &Metrics::new()).unwrap();
+                let limits = ConnectionLimits::of(&config, crate::memory::REQUEST_MEMORY_MIN, &Metrics::new()).unwrap();
                 let (_health, service) = Health::serving(&[]).await;
                 let incoming = connections(listener, None, limits);
                 let routes = Routes::new(service).prepare();
-                let serving = tokio::spawn(config.server().serve_with_incoming(routes, incoming));
+                let serving = tokio::spawn(
+                    config
+                        .server(crate::listener::CLIENT_WINDOW_BYTES)
+                        .serve_with_incoming(routes, incoming),
+                );
                 loop {
                     match stall.try_recv() {
                         Ok(()) => stall.recv().unwrap(),

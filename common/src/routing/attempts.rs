@@ -185,6 +185,8 @@ pub struct Attempts {
     too_few_replicas: Option<Box<RequestError>>,
     /// Whether a replica has responded with an error other than `NoMajority` since the last pause.
     others_respond: bool,
+    /// The largest size that a [`RequestError::Throttled`] has named.
+    needed_bytes: usize,
 }
 
 impl Attempts {
@@ -209,6 +211,7 @@ impl Attempts {
             gone: None,
             too_few_replicas: None,
             others_respond: false,
+            needed_bytes: 0,
         }
     }
 
@@ -248,6 +251,12 @@ impl Attempts {
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
         self.in_doubt
+    }
+
+    /// Returns the size of the response that the next attempt must have memory for, if a node has named one.
+    #[must_use]
+    pub fn needed_bytes(&self) -> Option<usize> {
+        (self.needed_bytes > 0).then_some(self.needed_bytes)
     }
 
     /// Returns the number of attempts so far.
@@ -295,6 +304,9 @@ impl Attempts {
     fn rejected(&mut self, view: &RoutingView, node: NodeId, error: RequestError, spent: Duration) -> Next {
         if self.coalesced && requires_split(&error) {
             return Next::Fail(error);
+        }
+        if let RequestError::Throttled { bytes } = error {
+            return self.throttled(node, bytes as usize);
         }
         if let RequestError::Compacted { .. } | RequestError::BackupCutExpired { .. } = error {
             // Another replica may still have the requested data: replicas remove old data at different times.
@@ -356,6 +368,17 @@ impl Attempts {
             return self.another(view, node);
         }
         self.pause()
+    }
+
+    /// A read that needs more memory than it had reserved continues at once. Otherwise the node lacks the memory.
+    fn throttled(&mut self, node: NodeId, bytes: usize) -> Next {
+        self.last = Some(Box::new(RequestError::Overloaded));
+        if self.kind.read_level().is_none() || bytes <= self.needed_bytes {
+            return self.pause();
+        }
+        self.needed_bytes = bytes;
+        self.count += 1;
+        Next::Send(node)
     }
 
     /// Returns whether the group is leaderless and the error concerns only the replica that returned it.

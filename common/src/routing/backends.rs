@@ -4,7 +4,8 @@
 //! The submitting task encodes a request directly into the node's [`Outbox`]. A background task sends everything that
 //! has accumulated there as one message. If the stream breaks, requests that were sent on it fail with
 //! [`AttemptError::Lost`], because they may have been applied. Requests that were not sent yet go out on the next
-//! stream. Queues are bounded: a full queue returns [`RequestError::Overloaded`].
+//! stream. Queues are bounded: a full queue returns [`RequestError::Overloaded`], or
+//! [`RequestError::Throttled`] if it is full of bytes. A request that does not fit into a message fails alone.
 
 mod liveness;
 
@@ -12,14 +13,17 @@ pub use liveness::OnSilence;
 
 use super::AttemptError;
 use crate::auth::Internal;
+use crate::budget::Allowance;
 use crate::in_flight_table::InFlightTable;
+use crate::limits::LARGE_BYTES;
 use crate::tls::Dialer;
-use crate::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch};
+use crate::wire::batch::{BatchBuilder, RequestBatch, ResponseBatch, item_id};
 use crate::wire::internal::shard_client::ShardClient;
 use crate::wire::{Malformed, internal, shard};
 use foldhash::fast::RandomState;
 use fulcrum_types::{GroupRequest, NodeId, Operation, RequestError, TraceContext};
 use liveness::Liveness;
+use prost::Message;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,8 +36,10 @@ use tonic::transport::{Channel, Endpoint};
 
 /// Maximum number of requests that wait to be sent to one node.
 const QUEUE: usize = 4096;
+/// A large request is throttled while so many bytes wait to be sent to its node. A small one has 4 times the room.
+const QUEUE_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of batches that wait in the transport.
-const BATCHES_IN_FLIGHT: usize = 8;
+const BATCHES_IN_FLIGHT: usize = 2;
 /// Pause after a failed connection attempt. During the pause, all requests to the node fail immediately, so that they
 /// do not pile up.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
@@ -138,7 +144,13 @@ impl Backends {
     }
 
     /// Sends a request to a node and waits for the result. Returns shortly after `give_up` at the latest.
-    pub async fn call(&self, node: NodeId, address: &str, attempt: Attempt<'_>) -> Outcome {
+    pub async fn call(
+        &self,
+        node: NodeId,
+        address: &str,
+        attempt: Attempt<'_>,
+        allowance: Option<Allowance>,
+    ) -> Outcome {
         let (answer, answered) = oneshot::channel();
         let call = Call {
             request: attempt.request.owned(),
@@ -148,7 +160,7 @@ impl Backends {
             trace: attempt.trace,
             answer,
         };
-        self.submit(node, address, Box::new(call));
+        self.submit(node, address, Box::new(call), allowance);
         answered
             .await
             .unwrap_or_else(|_| Err(AttemptError::Lost(format!("the connection to {node} ended"))))
@@ -159,14 +171,14 @@ impl Backends {
     ///
     /// Each stream has a single timer for all its requests. A timer per request would cost more than everything else
     /// here.
-    pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>) {
+    pub fn submit(&self, node: NodeId, address: &str, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
         let outbox = {
             let mut nodes = self.nodes();
             self.backend(&mut nodes, node, address)
                 .map(|backend| backend.outbox.clone())
         };
         match outbox {
-            Ok(outbox) => outbox.submit(handler),
+            Ok(outbox) => outbox.submit(handler, allowance),
             Err(failure) => handler.answered(Err(failure), Instant::now()),
         }
     }
@@ -259,6 +271,7 @@ struct Outbox {
 struct Unanswered {
     give_up: Instant,
     on_silence: OnSilence,
+    allowance: Option<Allowance>,
     handler: Box<dyn ResponseHandler>,
 }
 
@@ -275,6 +288,25 @@ struct SendQueue {
     closed: bool,
 }
 
+impl SendQueue {
+    /// Adds a request under the next id, unless the queue or a message has no room for it.
+    fn encode(&mut self, attempt: &Attempt<'_>, allowance: Option<&Allowance>) -> Result<(), RequestError> {
+        let queued = self.requests.queued_bytes();
+        if queued >= QUEUE_BYTES {
+            let bytes = attempt.request.operation.bytes();
+            if bytes >= LARGE_BYTES || queued >= 4 * QUEUE_BYTES {
+                return Err(RequestError::throttled(bytes));
+            }
+        }
+        let (id, allowance) = (self.last_id + 1, allowance.map_or(0, Allowance::bytes));
+        let (passthrough, trace) = (attempt.passthrough, attempt.trace);
+        shard::push_traced_request(&mut self.requests, id, &attempt.request, passthrough, trace, allowance);
+        self.requests
+            .remove_oversized()
+            .map_or(Ok(()), |error| Err(error.into()))
+    }
+}
+
 impl Outbox {
     fn new(node: NodeId) -> Self {
         Self {
@@ -289,13 +321,18 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn submit(&self, handler: Box<dyn ResponseHandler>) {
+    fn submit(&self, handler: Box<dyn ResponseHandler>, allowance: Option<Allowance>) {
+        let attempt = handler.attempt();
+        let (give_up, on_silence) = (attempt.give_up, attempt.on_silence);
         let mut state = self.state();
         let refused = match &state.refusing {
             Some(failure) => Some(failure.clone()),
             None if state.closed => Some(self.closing()),
             None if state.waiting >= QUEUE => Some(AttemptError::Rejected(RequestError::Overloaded)),
-            None => None,
+            None => state
+                .encode(&attempt, allowance.as_ref())
+                .err()
+                .map(AttemptError::Rejected),
         };
         if let Some(failure) = refused {
             drop(state);
@@ -304,15 +341,12 @@ impl Outbox {
         state.last_id += 1;
         state.waiting += 1;
         let id = state.last_id;
-        let attempt = handler.attempt();
-        let (give_up, on_silence) = (attempt.give_up, attempt.on_silence);
-        let (passthrough, trace) = (attempt.passthrough, attempt.trace);
-        shard::push_traced_request(&mut state.requests, id, &attempt.request, passthrough, trace);
         state.unanswered.insert(
             id,
             Unanswered {
                 give_up,
                 on_silence,
+                allowance,
                 handler,
             },
         );
@@ -373,12 +407,18 @@ impl Outbox {
     fn complete(&self, batch: ResponseBatch) -> Result<(), Malformed> {
         let now = Instant::now();
         self.liveness.responded();
-        for response in batch.items() {
-            let response = response?;
-            let Some(Unanswered { handler, .. }) = self.state().unanswered.remove(response.id) else {
+        let mut responses = batch.items();
+        while let Some(encoded) = responses.next_encoded() {
+            let mut encoded = encoded?;
+            let id = item_id(&encoded)?.id;
+            let Some(Unanswered { handler, allowance, .. }) = self.state().unanswered.remove(id) else {
                 continue;
             };
-            let outcome = match shard::response_from_wire(response) {
+            if let Some(allowance) = allowance {
+                encoded = allowance.settle(encoded);
+            }
+            let response = internal::Response::decode(encoded).map_err(|error| Malformed(error.to_string()));
+            let outcome = match response.and_then(shard::response_from_wire) {
                 Ok(result) => result.map_err(AttemptError::Rejected),
                 Err(malformed) => Err(AttemptError::Lost(format!(
                     "cannot decode the response of {}: {malformed}",
@@ -526,7 +566,11 @@ mod tests {
 
     /// Submits a write of about 1 MiB. `number` identifies its outcome in `ended`.
     fn submit(outbox: &Outbox, ended: &Ended, number: u64) {
-        let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; 1 << 20]));
+        submit_bytes(outbox, ended, number, 1 << 20);
+    }
+
+    fn submit_bytes(outbox: &Outbox, ended: &Ended, number: u64, bytes: usize) {
+        let op = WriteOp::new(Bytes::from_static(b"k"), Mutation::put(vec![0; bytes]));
         let request = GroupRequest {
             keyspace: KeyspaceId(1),
             group: GroupId(1),
@@ -534,11 +578,14 @@ mod tests {
             deadline: Duration::from_secs(1),
             operation: Operation::Write(vec![WriteRequest::new(None, vec![op])]),
         };
-        outbox.submit(Box::new(Test {
-            request,
-            number,
-            ended: ended.clone(),
-        }));
+        outbox.submit(
+            Box::new(Test {
+                request,
+                number,
+                ended: ended.clone(),
+            }),
+            None,
+        );
     }
 
     fn take_ended(ended: &Ended) -> (Vec<u64>, bool) {
@@ -585,6 +632,27 @@ mod tests {
         outbox.lost(&AttemptError::Lost("broke".into()));
         assert_eq!(take_ended(&ended), (vec![6, 7, 8], false));
         assert_eq!(outbox.state().waiting, 2);
+    }
+
+    #[test]
+    fn an_oversized_request_fails_alone_and_a_full_queue_throttles_only_large_ones() {
+        let (outbox, ended) = (Outbox::new(NodeId(1)), Ended::default());
+        for (number, bytes) in (1..).zip([10, crate::limits::MAX_MESSAGE_BYTES, QUEUE_BYTES, LARGE_BYTES, 10]) {
+            submit_bytes(&outbox, &ended, number, bytes);
+        }
+        use {AttemptError::Rejected, RequestError::Invalid, RequestError::Throttled};
+        let failed = std::mem::take(&mut *ended.lock().unwrap());
+        assert!(
+            matches!(
+                failed[..],
+                [(2, Err(Rejected(Invalid { .. }))), (4, Err(Rejected(Throttled { .. })))]
+            ),
+            "{failed:?}"
+        );
+        let ids = (0..3)
+            .flat_map(|_| outbox.take().items())
+            .map(|request| request.unwrap().id);
+        assert!(ids.eq(1..=3));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use super::backends::{Attempt, Backends, Outcome, ResponseHandler};
 use super::request::not_in_map;
 use super::{AttemptError, Attempts, Next, RoutedRequestRef, RoutingTable, RoutingView};
+use crate::budget::Account;
 use crate::wire::shard::Reply;
 use fulcrum_types::{MapVersion, NodeId, RequestError};
 use std::time::Duration;
@@ -13,6 +14,9 @@ use tokio::time::Instant;
 pub trait RequestOwner: Send + Sized + 'static {
     /// Returns the request.
     fn request(&self) -> RoutedRequestRef<'_>;
+
+    /// Returns the account that pays for the response. It is the current one during [`Self::complete`].
+    fn account(&self) -> &Account;
 
     /// Returns the cluster map and the connections for further attempts.
     fn routes(&self) -> (&RoutingTable, &Backends);
@@ -92,15 +96,19 @@ impl<O: RequestOwner> InFlightRequest<O> {
             other => return submitted.go_on(other),
         };
         submitted.node = node;
+        let allowance = submitted
+            .owner
+            .account()
+            .guess_allowance(submitted.owner.request().operation);
         match view.map.address(node) {
-            Some(address) => backends.submit(node, address, submitted),
+            Some(address) => backends.submit(node, address, submitted, allowance),
             None => submitted.answered(Err(not_in_map(node)), now),
         }
     }
 
     /// Continues in a new task after a failed attempt.
     fn go_on(mut self: Box<Self>, next: Next) {
-        tokio::spawn(async move {
+        self.owner.account().clone().spawn(async move {
             let request = self.owner.request();
             let (table, backends) = self.owner.routes();
             let reply = request.run(table, backends, &mut self.attempts, next, self.started);
@@ -111,6 +119,7 @@ impl<O: RequestOwner> InFlightRequest<O> {
 
     fn end(self, now: Instant, result: Result<Reply, RequestError>) {
         let took = now.saturating_duration_since(self.started);
-        self.owner.complete(result, &self.attempts, self.node, took);
+        let account = self.owner.account().clone();
+        account.enter(|| self.owner.complete(result, &self.attempts, self.node, took));
     }
 }

@@ -2,7 +2,9 @@
 
 use super::backends::{Attempt, Backends, OnSilence, Outcome};
 use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
+use crate::budget::{Account, Allowance};
 use crate::keyspace::Keyspace;
+use crate::limits::{LARGE_BYTES, MAX_ACCEPTABLE_LEVELS};
 use crate::wire::shard::Reply;
 use crate::wire::v1;
 use fulcrum_types::{
@@ -15,6 +17,8 @@ use tokio::time::Instant;
 
 /// Timeout of one attempt of a request that is safe to retry. It limits the wait for a paused or partitioned node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
+/// The same for a large request. It may be queued behind others of its size, and each retry would lengthen that queue.
+const LARGE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The decoded read options of a request.
 #[derive(Clone, Debug)]
@@ -33,9 +37,13 @@ impl ReadConsistency {
     /// Decodes the options of a read in `keyspace`.
     ///
     /// # Errors
-    /// A level is malformed.
+    /// A level is malformed, or there are too many.
     pub fn decode(keyspace: &Keyspace, options: Option<v1::ReadOptions>) -> Result<Self, RequestError> {
         let options = options.unwrap_or_default();
+        if options.acceptable.len() > MAX_ACCEPTABLE_LEVELS {
+            let reason = format!("a read accepts at most {MAX_ACCEPTABLE_LEVELS} weaker levels; shorten `acceptable`");
+            return Err(RequestError::Invalid { reason });
+        }
         let level = options.consistency.map(TryInto::try_into).transpose()?;
         let acceptable = options.acceptable.into_iter().map(TryInto::try_into);
         Ok(Self {
@@ -121,7 +129,11 @@ impl<'a> RoutedRequestRef<'a> {
         let repeatable = !matches!(self.kind, RequestKind::Write { idempotent: false });
         // A step of a move can be large, and repeating it would only add load.
         let is_limited = repeatable && !matches!(self.operation, Operation::Move(_));
-        let deadline = if is_limited { left.min(ATTEMPT_TIMEOUT) } else { left };
+        let deadline = match is_limited {
+            true if self.operation.bytes() >= LARGE_BYTES => left.min(LARGE_ATTEMPT_TIMEOUT),
+            true => left.min(ATTEMPT_TIMEOUT),
+            false => left,
+        };
         let request = GroupRequest {
             keyspace: self.to.keyspace,
             group: self.to.group,
@@ -143,7 +155,7 @@ impl<'a> RoutedRequestRef<'a> {
     }
 
     /// Sends and retries the request, starting with the step `next`, until it succeeds, fails with a final error or
-    /// reaches its deadline.
+    /// reaches its deadline. The current [`Account`] pays for the response.
     ///
     /// # Errors
     /// The request failed with an error that is not retried, or its deadline passed. `WrongGroup` means that the
@@ -156,7 +168,7 @@ impl<'a> RoutedRequestRef<'a> {
         mut next: Next,
         started: Instant,
     ) -> Result<Reply, RequestError> {
-        let mut changes = table.changes();
+        let (mut changes, account) = (table.changes(), Account::current());
         loop {
             // Do this before the view is read, so that every later change ends the next pause.
             changes.mark_unchanged();
@@ -164,8 +176,13 @@ impl<'a> RoutedRequestRef<'a> {
                 self.check_owner(table)?;
             }
             next = match next {
-                Next::Send(_) if Instant::now() >= self.until => return Err(attempts.out_of_time()),
-                Next::Send(node) => match self.send(table, backends, node).await {
+                Next::Send(_) if Instant::now() >= self.until || account.is_evicted() => {
+                    return Err(attempts.out_of_time());
+                }
+                Next::Send(node) => match self
+                    .send(table, backends, node, self.allowance(&account, attempts).await?)
+                    .await
+                {
                     Ok(reply) => {
                         table.learn_primary(&reply);
                         return Ok(reply);
@@ -204,12 +221,27 @@ impl<'a> RoutedRequestRef<'a> {
         Ok(())
     }
 
-    async fn send(&self, table: &RoutingTable, backends: &Backends, node: NodeId) -> Outcome {
+    /// Returns the allowance for the next attempt. Waits for it if a node has named the size of the response.
+    async fn allowance(&self, account: &Account, attempts: &Attempts) -> Result<Option<Allowance>, RequestError> {
+        let Some(bytes) = attempts.needed_bytes() else {
+            return Ok(account.guess_allowance(self.operation));
+        };
+        let reserved = tokio::time::timeout_at(self.until, account.allowance(self.operation, bytes)).await;
+        reserved.unwrap_or(Err(RequestError::Overloaded))
+    }
+
+    async fn send(
+        &self,
+        table: &RoutingTable,
+        backends: &Backends,
+        node: NodeId,
+        allowance: Option<Allowance>,
+    ) -> Outcome {
         let view = table.view();
         let address = view.map.address(node).ok_or_else(|| not_in_map(node))?;
         let is_leaderless = view.map.is_leaderless(self.to.group);
         let attempt = self.attempt(view.map.version(), is_leaderless, Instant::now());
-        backends.call(node, address, attempt).await
+        backends.call(node, address, attempt, allowance).await
     }
 }
 

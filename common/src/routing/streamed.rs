@@ -5,6 +5,7 @@ use super::{
     Attempts, Backends, GroupCall, GroupClient, InFlightRequest, RequestKind, RequestOwner, ResponseCallback,
     RoutedRequestRef, RoutingTable, home_slot,
 };
+use crate::budget::Account;
 use crate::wire::shard::Reply;
 use async_trait::async_trait;
 use fulcrum_types::{Answered, NodeId, Operation, Participant, RequestError};
@@ -113,6 +114,7 @@ impl GroupClient for StreamedGroupClient {
             kind,
             until: started + request.deadline,
             request,
+            account: Account::current(),
             callback,
         };
         InFlightRequest::submit(&self.backends, &self.table.view(), started, attempts, call);
@@ -125,6 +127,7 @@ struct CallInFlight {
     request: GroupCall,
     kind: RequestKind,
     until: Instant,
+    account: Account,
     callback: ResponseCallback,
 }
 
@@ -138,6 +141,10 @@ impl RequestOwner for CallInFlight {
             passthrough: false,
             trace: self.request.trace,
         }
+    }
+
+    fn account(&self) -> &Account {
+        &self.account
     }
 
     fn routes(&self) -> (&RoutingTable, &Backends) {

@@ -6,6 +6,7 @@
 use super::explain::{self, CROWDED_OUT, TOO_SLOW};
 use super::live::Tls;
 use super::role::PeerRole;
+use crate::budget::{ClientConnection, TICK};
 use crate::listener::{ConnectionLimits, Place, PrefaceTimeout};
 use crate::sockets;
 use futures::Stream;
@@ -18,8 +19,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Interval, MissedTickBehavior};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
@@ -106,10 +107,10 @@ async fn await_alert_read(mut stream: TcpStream) -> io::Result<()> {
 /// A connection to a service.
 pub enum Connection {
     /// An unencrypted connection, with its permit from the port's connection limit.
-    Plain(TcpStream, Option<OwnedSemaphorePermit>),
+    Plain(TcpStream, Option<Place>),
     /// An encrypted connection after its handshake, with the peer's role and its permit from the port's connection
     /// limit.
-    Encrypted(Box<TlsStream<TcpStream>>, PeerRole, Option<OwnedSemaphorePermit>),
+    Encrypted(Box<TlsStream<TcpStream>>, PeerRole, Option<Place>),
 }
 
 /// A handshake in flight.
@@ -122,6 +123,8 @@ struct Accepting {
     listener: TcpListener,
     acceptor: Option<Acceptor>,
     limits: ConnectionLimits,
+    /// Drives the memory budget in `limits`.
+    ticks: Interval,
     handshakes: JoinSet<Option<Connection>>,
     /// The handshakes, oldest first. Completed ones are removed later.
     order: VecDeque<Handshake>,
@@ -135,10 +138,13 @@ pub fn connections(
     acceptor: Option<Acceptor>,
     limits: ConnectionLimits,
 ) -> impl Stream<Item = io::Result<PrefaceTimeout<Connection>>> {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let accepting = Accepting {
         listener,
         acceptor,
         limits,
+        ticks,
         handshakes: JoinSet::new(),
         order: VecDeque::new(),
     };
@@ -166,6 +172,7 @@ impl Accepting {
                         tokio::time::sleep(PAUSE_AFTER_ACCEPT_ERROR).await;
                     }
                 },
+                _ = self.ticks.tick() => self.limits.tick(),
                 Some(completed) = self.handshakes.join_next() => if let Ok(Some(connection)) = completed {
                     return connection;
                 },
@@ -202,12 +209,29 @@ impl Accepting {
 }
 
 /// Information about a connection, available in the extensions of each of its requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ConnectionInfo {
     /// Address of the peer.
     pub peer: Option<SocketAddr>,
     /// Role of the peer.
     pub role: PeerRole,
+    /// The connection's entry in the memory budget, if the port has one.
+    pub client: Option<Arc<ClientConnection>>,
+}
+
+impl Connection {
+    fn client(&self) -> Option<&Arc<ClientConnection>> {
+        let (Connection::Plain(_, place) | Connection::Encrypted(_, _, place)) = self;
+        Some(&place.as_ref()?.client)
+    }
+
+    /// Fails if the memory budget has evicted the connection.
+    fn check_eviction(&self, cx: &Context<'_>) -> io::Result<()> {
+        match self.client().is_some_and(|client| client.must_close(cx.waker())) {
+            true => Err(io::ErrorKind::OutOfMemory.into()),
+            false => Ok(()),
+        }
+    }
 }
 
 impl Connected for Connection {
@@ -221,12 +245,14 @@ impl Connected for Connection {
         ConnectionInfo {
             peer: stream.peer_addr().ok(),
             role,
+            client: self.client().cloned(),
         }
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
         match self.get_mut() {
             Connection::Plain(stream, _) => Pin::new(stream).poll_read(cx, buffer),
             Connection::Encrypted(stream, ..) => Pin::new(stream).poll_read(cx, buffer),
@@ -236,6 +262,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_eviction(cx)?;
         match self.get_mut() {
             Connection::Plain(stream, _) => Pin::new(stream).poll_write(cx, bytes),
             Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write(cx, bytes),
@@ -247,6 +274,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_eviction(cx)?;
         match self.get_mut() {
             Connection::Plain(stream, _) => Pin::new(stream).poll_write_vectored(cx, slices),
             Connection::Encrypted(stream, ..) => Pin::new(stream).poll_write_vectored(cx, slices),
@@ -261,6 +289,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
         match self.get_mut() {
             Connection::Plain(stream, _) => Pin::new(stream).poll_flush(cx),
             Connection::Encrypted(stream, ..) => Pin::new(stream).poll_flush(cx),
@@ -268,6 +297,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_eviction(cx)?;
         match self.get_mut() {
             Connection::Plain(stream, _) => Pin::new(stream).poll_shutdown(cx),
             Connection::Encrypted(stream, ..) => Pin::new(stream).poll_shutdown(cx),

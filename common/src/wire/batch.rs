@@ -6,6 +6,8 @@
 use super::types::micros;
 use super::v1::pipeline_op::Op;
 use super::{Malformed, internal, v1};
+use crate::budget::{Account, Awaits, Charge, Pool};
+use crate::limits::{LARGE_BYTES, MAX_MESSAGE_BYTES};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{
     self, DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
@@ -30,10 +32,13 @@ pub type RequestBatch = Batch<internal::Request>;
 pub type ResponseBatch = Batch<internal::Response>;
 
 const ITEMS: u32 = 1;
-/// Approximate size of a batch of responses, in bytes. See [`BatchBuilder::of_at_most`].
-pub const ANSWER_BYTES: usize = 48 * 1024;
+/// Approximate size of a batch of responses, in bytes. Small batches let the receiver decode one batch while the next
+/// is in transit.
+const ANSWER_BYTES: usize = 48 * 1024;
 /// Maximum size of a batch, in bytes. A larger item is sent alone.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
+/// The batch that is being filled can exceed its charge by this much.
+const CHARGE_STEP: usize = 4 * 1024;
 
 /// A batch of encoded items.
 pub struct Batch<M> {
@@ -47,6 +52,11 @@ pub struct BatchBuilder<M> {
     encoded: BytesMut,
     /// Completed batches, oldest first.
     full: VecDeque<Bytes>,
+    full_bytes: usize,
+    /// Pays for the batches until they are dropped.
+    account: Account,
+    /// The charge for `encoded`. It grows in steps.
+    charge: Charge,
     item: PhantomData<fn(M)>,
 }
 
@@ -61,18 +71,21 @@ impl<M> Default for BatchBuilder<M> {
             most: BATCH_BYTES,
             encoded: BytesMut::new(),
             full: VecDeque::new(),
+            full_bytes: 0,
+            account: Account::default(),
+            charge: Charge::default(),
             item: PhantomData,
         }
     }
 }
 
 impl<M> BatchBuilder<M> {
-    /// Creates a builder that limits each batch to `bytes` bytes. Small batches let the receiver decode one batch while
-    /// the next is in transit.
+    /// Creates a builder for responses. They are charged to the current account.
     #[must_use]
-    pub fn of_at_most(bytes: usize) -> Self {
+    pub fn for_responses() -> Self {
         Self {
-            most: bytes.min(BATCH_BYTES),
+            most: ANSWER_BYTES,
+            account: Account::current(),
             ..Self::default()
         }
     }
@@ -88,7 +101,13 @@ impl<M: Message> BatchBuilder<M> {
     /// Reserves space for an item of this length and writes its key and length prefix.
     fn begin(&mut self, length: usize) {
         if !self.encoded.is_empty() && self.encoded.len() + length > self.most {
-            self.full.push_back(self.encoded.split().freeze());
+            let full = self.seal();
+            self.full_bytes += full.len();
+            self.full.push_back(full);
+        }
+        let needed = self.encoded.len() + length;
+        if needed > self.charge.bytes() + CHARGE_STEP {
+            self.charge = self.account.take(Pool::Responses, needed);
         }
         self.encoded.reserve(length + 11);
         encode_key(ITEMS, WireType::LengthDelimited, &mut self.encoded);
@@ -116,11 +135,38 @@ impl<M: Message> BatchBuilder<M> {
     /// Takes the oldest batch. Call it until [`BatchBuilder::is_empty`] returns `true`.
     pub fn take(&mut self) -> Batch<M> {
         let full = self.full.pop_front();
-        let encoded = full.unwrap_or_else(|| self.encoded.split().freeze());
-        Batch {
-            encoded,
-            item: PhantomData,
-        }
+        self.full_bytes -= full.as_ref().map_or(0, Bytes::len);
+        Batch::of(full.unwrap_or_else(|| self.seal()))
+    }
+
+    /// Size of all batches, in bytes.
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.full_bytes + self.encoded.len()
+    }
+
+    /// Removes the last item if it exceeds the size of a message, and returns the error for it. The receiver would end
+    /// the stream, with all other requests on it. Such an item is always alone in its batch.
+    pub fn remove_oversized(&mut self) -> Option<Malformed> {
+        let bytes = self.encoded.len();
+        (bytes > MAX_MESSAGE_BYTES).then(|| {
+            drop(self.seal());
+            Malformed(format!(
+                "it has {bytes} bytes, the limit is {MAX_MESSAGE_BYTES}; send or read less at a time"
+            ))
+        })
+    }
+
+    /// Completes the batch that is being filled.
+    fn seal(&mut self) -> Bytes {
+        let encoded = match self.encoded.capacity() > 2 * LARGE_BYTES {
+            // An idle stream must not keep a large buffer.
+            true => std::mem::take(&mut self.encoded),
+            false => self.encoded.split(),
+        };
+        let mut charge = std::mem::take(&mut self.charge);
+        charge.renew(encoded.len(), Awaits::Reader);
+        charge.attach(encoded.freeze())
     }
 }
 
@@ -311,6 +357,27 @@ impl<M: Message> FromIterator<M> for Batch<M> {
     }
 }
 
+impl<M> Batch<M> {
+    /// Wraps encoded items without checking them.
+    #[must_use]
+    pub fn of(encoded: Bytes) -> Self {
+        let item = PhantomData;
+        Self { encoded, item }
+    }
+}
+
+/// The id of an item. All items have it in field 1.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct ItemId {
+    #[prost(uint64, tag = "1")]
+    pub(crate) id: u64,
+}
+
+/// Decodes only the id of an item.
+pub(crate) fn item_id(item: &[u8]) -> Result<ItemId, Malformed> {
+    ItemId::decode(item).map_err(|error| Malformed(error.to_string()))
+}
+
 impl<M: Message + Default> Batch<M> {
     /// Iterates over the items and decodes each one on demand. Stops after an item that is malformed.
     #[must_use]
@@ -379,19 +446,29 @@ pub struct Items<M> {
     item: PhantomData<fn() -> M>,
 }
 
+impl<M> Items<M> {
+    /// Returns the next item without decoding it.
+    pub(crate) fn next_encoded(&mut self) -> Option<Result<Bytes, Malformed>> {
+        match next_item(&mut self.rest) {
+            Ok(length) => Some(Ok(self.rest.split_to(length?))),
+            Err(error) => {
+                self.rest.clear();
+                Some(Err(Malformed(error.to_string())))
+            }
+        }
+    }
+}
+
 impl<M: Message + Default> Iterator for Items<M> {
     type Item = Result<M, Malformed>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let decoded = match next_item(&mut self.rest) {
-            Ok(Some(length)) => M::decode(self.rest.split_to(length)),
-            Ok(None) => return None,
-            Err(error) => Err(error),
-        };
+        let decode = |item| M::decode(item).map_err(|error| Malformed(error.to_string()));
+        let decoded = self.next_encoded()?.and_then(decode);
         if decoded.is_err() {
             self.rest.clear();
         }
-        Some(decoded.map_err(|error| Malformed(error.to_string())))
+        Some(decoded)
     }
 }
 

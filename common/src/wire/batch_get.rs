@@ -4,14 +4,74 @@
 //! error for their key, starting with the last key. The client therefore receives the first keys and can request the
 //! rest again.
 
-use super::v1::BatchGetResponse;
 use super::v1::batch_get_response::{Item, item::Result as R};
+use super::v1::{BatchGetResponse, Receipt};
+use crate::budget::{Account, Awaits, Charge, Pool};
 use crate::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::RequestError;
 use prost::Message;
 
+/// Builds a response from those of the groups. It drops excess values as they arrive, because 127 groups can return
+/// 1 GiB together.
+pub struct BatchGetCollector {
+    response: BatchGetResponse,
+    /// Size of all items that have arrived, including the dropped ones.
+    arrived_bytes: usize,
+    charge: Charge,
+}
+
+impl BatchGetCollector {
+    /// Starts the response for this number of keys. It is charged to the current account.
+    #[must_use]
+    pub fn new(keys: usize) -> Self {
+        Self {
+            response: BatchGetResponse {
+                items: vec![Item::default(); keys],
+                receipts: Vec::new(),
+            },
+            arrived_bytes: 0,
+            charge: Account::current().take(Pool::Responses, 0),
+        }
+    }
+
+    /// Adds the result of one group, for the keys at `positions`.
+    pub fn add(&mut self, positions: &[usize], result: Result<(Vec<Item>, Receipt), RequestError>) {
+        let items = match result {
+            Ok((items, receipt)) => {
+                self.response.receipts.push(receipt);
+                items
+            }
+            Err(error) => vec![Item::from(&error); positions.len()],
+        };
+        for (position, item) in positions.iter().zip(items) {
+            self.arrived_bytes += item.encoded_len();
+            self.response.items[*position] = item;
+        }
+        if self.arrived_bytes > MAX_MESSAGE_BYTES {
+            limit_size(&mut self.response);
+            // Copy the remaining values. Each is a slice that keeps the whole response of its group in memory.
+            for position in positions {
+                let item = &mut self.response.items[*position];
+                if let Ok(copy) = Item::decode(&item.encode_to_vec()[..]) {
+                    *item = copy;
+                }
+            }
+        }
+        self.charge
+            .renew(self.arrived_bytes.min(MAX_MESSAGE_BYTES), Awaits::Cluster);
+    }
+
+    /// Returns the response, with the receipts in the order of their groups.
+    #[must_use]
+    pub fn finish(mut self) -> BatchGetResponse {
+        self.response.receipts.sort_by_key(|receipt| receipt.group);
+        limit_size(&mut self.response);
+        self.response
+    }
+}
+
 /// Replaces values by errors until the response has at most [`MAX_MESSAGE_BYTES`].
-pub fn limit_size(response: &mut BatchGetResponse) {
+fn limit_size(response: &mut BatchGetResponse) {
     let mut excess = response.encoded_len().saturating_sub(MAX_MESSAGE_BYTES);
     if excess == 0 {
         return;

@@ -5,6 +5,7 @@
 //!
 //! - [`batch`] - messages that carry many items.
 //! - [`batch_get`] - size limit for `BatchGet` responses.
+//! - [`decoded_size`] - the memory that a request needs after decoding.
 //! - [`types`] - types that all services share.
 //! - [`leaderless`] - siblings, clocks and quorums.
 //! - [`kv`] - requests and responses of the public key-value API.
@@ -27,6 +28,7 @@ pub mod batch_get;
 pub mod claims;
 pub mod command;
 pub mod cut;
+pub mod decoded_size;
 pub mod kv;
 pub mod leaderless;
 pub mod map;

@@ -22,16 +22,17 @@ pub fn push_request(
     request: &GroupRequest<&Operation>,
     passthrough: bool,
 ) {
-    push_traced_request(batch, id, request, passthrough, None);
+    push_traced_request(batch, id, request, passthrough, None, 0);
 }
 
-/// Like [`push_request`], for a request that can belong to a trace.
+/// Like [`push_request`], with a trace and with the size of the sender's allowance, or 0.
 pub fn push_traced_request(
     batch: &mut BatchBuilder<internal::Request>,
     id: u64,
     request: &GroupRequest<&Operation>,
     passthrough: bool,
     trace: Option<TraceContext>,
+    allowance: usize,
 ) {
     let mut wire = internal::Request {
         id,
@@ -42,6 +43,7 @@ pub fn push_traced_request(
         operation: None,
         passthrough,
         trace: super::trace::to_wire(trace),
+        allowance: u32::try_from(allowance).unwrap_or(u32::MAX),
     };
     if let Operation::Read(read) = request.operation
         && let Query::Get { keys, coalesced } = &read.query

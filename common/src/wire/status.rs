@@ -7,6 +7,7 @@ use prost::Message;
 use std::time::Duration;
 use tonic::{Code, Status};
 
+const TEXT_BYTES_MAX: usize = 1024;
 const ERROR_TYPE: &str = "type.googleapis.com/fulcrum.v1.Error";
 
 /// `google.rpc.Status`, the standard envelope of error details in all gRPC implementations.
@@ -39,7 +40,9 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
         RequestError::TooManySiblings | RequestError::NotIncremented { .. } => Code::FailedPrecondition,
-        RequestError::Overloaded | RequestError::TooManyBackups { .. } => Code::ResourceExhausted,
+        RequestError::Overloaded | RequestError::Throttled { .. } | RequestError::TooManyBackups { .. } => {
+            Code::ResourceExhausted
+        }
         RequestError::DeadlineExceeded => Code::DeadlineExceeded,
         RequestError::HistoryLost { .. } => Code::DataLoss,
         RequestError::IllegalLevel { .. }
@@ -99,6 +102,7 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
             wire.have = *reachable;
             wire.need = *required;
         }
+        RequestError::Throttled { bytes } => wire.need = *bytes,
         RequestError::NotInMode { feature, mode } => {
             wire.feature = feature.name().into();
             wire.mode = v1::Mode::from(*mode).into();
@@ -150,7 +154,17 @@ pub fn error_to_wire(error: &RequestError) -> v1::Error {
         | RequestError::Unreachable { reason } => wire.message.clone_from(reason),
         _ => {}
     }
+    shorten(&mut wire.message);
+    shorten(&mut wire.keyspace);
     wire
+}
+
+/// Shortens a text that may quote a request. A batch repeats its error for every item, and a status that exceeds the
+/// limit for headers breaks the connection.
+fn shorten(text: &mut String) {
+    if text.len() > TEXT_BYTES_MAX {
+        *text = format!("{}...", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
+    }
 }
 
 /// Converts an error from the wire. If this release does not know the error code, the `action` field (what the caller
@@ -201,6 +215,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "NOT_INCREMENTED" => RequestError::NotIncremented {
             overflow: error.overflow,
         },
+        "OVERLOADED" if error.need > 0 => RequestError::Throttled { bytes: error.need },
         "OVERLOADED" => RequestError::Overloaded,
         "DEADLINE_EXCEEDED" => RequestError::DeadlineExceeded,
         "HISTORY_LOST" => RequestError::HistoryLost {
@@ -352,6 +367,7 @@ mod tests {
             RequestError::TooManySiblings,
             RequestError::NotIncremented { overflow: true },
             RequestError::Overloaded,
+            RequestError::Throttled { bytes: 7 },
             RequestError::DeadlineExceeded,
             RequestError::HistoryLost {
                 group: GroupId(4),

@@ -82,6 +82,12 @@ pub enum RequestError {
     },
     /// A queue is full. Nothing was applied.
     Overloaded,
+    /// There is no memory for this large request or its response at the moment. Nothing was applied. The server that
+    /// sent the request waits and retries, so a client sees at most [`RequestError::Overloaded`].
+    Throttled {
+        /// Size of the request or response, at least 1.
+        bytes: u32,
+    },
     /// The deadline passed before the primary ordered the request.
     DeadlineExceeded,
     /// This replica's history lacks an entry that the session has seen. An `async` failover lost that entry.
@@ -213,6 +219,13 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// Returns [`RequestError::Throttled`] for a request or response of this size.
+    #[must_use]
+    pub fn throttled(bytes: usize) -> Self {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
+        Self::Throttled { bytes }
+    }
+
     /// What the caller should do.
     #[must_use]
     pub const fn action(&self) -> ErrorAction {
@@ -226,6 +239,7 @@ impl RequestError {
             | RequestError::NoMajority { .. }
             | RequestError::NoQuorum { .. }
             | RequestError::Overloaded
+            | RequestError::Throttled { .. }
             | RequestError::DeadlineExceeded
             | RequestError::Locked { .. }
             | RequestError::PausedForBackup
@@ -268,7 +282,7 @@ impl RequestError {
             RequestError::NotEnoughReplicas { .. } => "NOT_ENOUGH_REPLICAS",
             RequestError::NoMajority { .. } => "NO_MAJORITY",
             RequestError::NoQuorum { .. } => "NO_QUORUM",
-            RequestError::Overloaded => "OVERLOADED",
+            RequestError::Overloaded | RequestError::Throttled { .. } => "OVERLOADED",
             RequestError::DeadlineExceeded => "DEADLINE_EXCEEDED",
             RequestError::HistoryLost { .. } => "HISTORY_LOST",
             RequestError::Compacted { .. } => "COMPACTED",
@@ -357,7 +371,7 @@ impl fmt::Display for Cause<'_> {
                 f,
                 "too few replicas are reachable for the quorum (reachable: {reachable}, required: {required})"
             ),
-            RequestError::Overloaded => f.write_str("the server is overloaded"),
+            RequestError::Overloaded | RequestError::Throttled { .. } => f.write_str("the server is overloaded"),
             RequestError::DeadlineExceeded => f.write_str("the deadline passed"),
             RequestError::HistoryLost { group, seen } => write!(
                 f,
@@ -448,7 +462,7 @@ impl fmt::Display for RequestError {
             RequestError::NoMajority { .. } | RequestError::NoQuorum { .. } => {
                 "the request was not applied; start the missing nodes or repair their network (see `fulcrum status`)"
             }
-            RequestError::Overloaded => {
+            RequestError::Overloaded | RequestError::Throttled { .. } => {
                 "the request was not applied; retry after a pause, with fewer requests at a time"
             }
             RequestError::DeadlineExceeded => "the request was not applied; retry with a longer deadline",

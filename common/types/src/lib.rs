@@ -32,6 +32,7 @@ pub mod operation;
 pub mod receipt;
 pub mod right;
 pub mod session;
+mod size;
 pub mod slot_move;
 pub mod slots;
 pub mod trace;

@@ -148,6 +148,8 @@ router:
   preStopSeconds: 5
   # -- How long a pod must be ready before a rolling upgrade continues, in seconds
   minReadySeconds: 5
+  # -- Memory for requests and responses, for example `256MiB`. Empty: half of the memory limit, from 64 to 256 MiB
+  memory: ""
   # -- Further settings in TOML, as in docs/operations.md
   config: ""
   service:
@@ -193,6 +195,8 @@ coordinator:
   preStopSeconds: 5
   # -- How long a pod must be ready before a rolling upgrade continues, in seconds
   minReadySeconds: 5
+  # -- Memory for requests and responses, for example `256MiB`. Empty: half of the memory limit, from 64 to 256 MiB
+  memory: ""
   # -- Further settings in TOML, as in docs/operations.md
   config: ""
   service:

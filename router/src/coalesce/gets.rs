@@ -45,7 +45,6 @@ pub(crate) struct SingleGet<'a> {
 }
 
 fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
-    let bytes = gets.keys.iter().map(Bytes::len).sum();
     let query = Query::Get {
         coalesced: gets.keys.len() > 1,
         keys: gets.keys,
@@ -74,13 +73,12 @@ fn coalesced(coalesce_key: CoalesceKey, gets: Gets) -> CoalescedRequest {
         kind: PassthroughKind::Get,
         ids: gets.ids,
         sessions: gets.sessions,
-        bytes,
         key_guards: Vec::new(),
     }
 }
 
-/// Splits coalesced gets into one request per key. Returns each with the size of its key in bytes.
-pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
+/// Splits coalesced gets into one request per key.
+pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
     let Operation::Read(ReadRequest {
         level,
         acceptable,
@@ -94,7 +92,7 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
         return Vec::new();
     };
     let alone = |key: Bytes| {
-        let (bytes, query) = (key.len(), Query::get(vec![key]));
+        let query = Query::get(vec![key]);
         let operation = Operation::Read(ReadRequest {
             level,
             acceptable: acceptable.clone(),
@@ -104,13 +102,12 @@ pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
             slots: None,
             query,
         });
-        let request = RoutedRequest {
+        RoutedRequest {
             keyspace: request.keyspace.clone(),
             operation,
             session: None,
             ..request
-        };
-        (bytes, request)
+        }
     };
     keys.into_iter().map(alone).collect()
 }
@@ -201,14 +198,11 @@ mod tests {
         requests.extend(coalescer.rest());
         let mut seen = Vec::new();
         for coalesced in requests {
-            let CoalescedRequest {
-                request, ids, bytes, ..
-            } = coalesced;
+            let CoalescedRequest { request, ids, .. } = coalesced;
             let (group, until, kind) = (request.group, request.until, request.kind);
             let parts = split(request);
-            assert_eq!(parts.iter().map(|(bytes, _)| bytes).sum::<usize>(), bytes);
             assert_eq!(parts.len(), ids.len());
-            for ((_, part), id) in parts.into_iter().zip(ids) {
+            for (part, id) in parts.into_iter().zip(ids) {
                 let level = [Level::Linearizable, Level::Eventual][usize::from(id % 3 == 0)];
                 let key = Bytes::from(format!("key {id}"));
                 assert_eq!((part.group, part.until, part.kind), (group, until, kind));

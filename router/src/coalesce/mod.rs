@@ -49,8 +49,6 @@ pub(crate) struct CoalescedRequest {
     pub(crate) ids: Vec<u64>,
     /// The sessions of the operations, in the same order.
     pub(crate) sessions: Vec<Option<SessionToken>>,
-    /// Total size of keys and values.
-    pub(crate) bytes: usize,
     /// Guards for the idempotency keys that the router issued for writes that arrived without a key. Each key counts as
     /// in flight until its guard is dropped.
     pub(crate) key_guards: Vec<IdempotencyKeyGuard>,
@@ -103,8 +101,8 @@ impl<'a> Coalescer<'a> {
     }
 }
 
-/// Splits a coalesced request into one request per operation. Returns each with the size of its key and value in bytes.
-pub(crate) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
+/// Splits a coalesced request into one request per operation.
+pub(crate) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
     match request.operation {
         Operation::Read(ReadRequest {
             query: Query::Get { .. },

@@ -126,26 +126,21 @@ impl Writes {
             kind: PassthroughKind::Write,
             ids: self.ids,
             sessions: self.sessions,
-            bytes: self.bytes,
             key_guards: self.key_guards,
         }
     }
 }
 
-/// Splits coalesced writes into one request per write. Returns each with the size of its key and value in bytes.
-pub(super) fn split(request: RoutedRequest) -> Vec<(usize, RoutedRequest)> {
+/// Splits coalesced writes into one request per write.
+pub(super) fn split(request: RoutedRequest) -> Vec<RoutedRequest> {
     let Operation::Write(writes) = request.operation else {
         return Vec::new();
     };
-    let alone = |write: WriteRequest| {
-        let bytes = write.ops.iter().map(bytes_of).sum();
-        let request = RoutedRequest {
-            keyspace: request.keyspace.clone(),
-            operation: Operation::Write(vec![write]),
-            session: None,
-            ..request
-        };
-        (bytes, request)
+    let alone = |write: WriteRequest| RoutedRequest {
+        keyspace: request.keyspace.clone(),
+        operation: Operation::Write(vec![write]),
+        session: None,
+        ..request
     };
     writes.into_iter().map(alone).collect()
 }
@@ -246,14 +241,11 @@ mod tests {
         assert!(all.len() < 20, "{} requests", all.len());
         let mut seen = Vec::new();
         for coalesced in all {
-            let CoalescedRequest {
-                request, ids, bytes, ..
-            } = coalesced;
+            let CoalescedRequest { request, ids, .. } = coalesced;
             assert!(ids.len() <= MOST);
             assert!(keys(&request).iter().all(|key| keyspace.group_of(key) == request.group));
             let parts = split(request);
-            assert_eq!(parts.iter().map(|(bytes, _)| bytes).sum::<usize>(), bytes);
-            for ((_, part), id) in parts.into_iter().zip(&ids) {
+            for (part, id) in parts.into_iter().zip(&ids) {
                 let Operation::Write(alone) = &part.operation else {
                     panic!("{:?}", part.operation)
                 };
@@ -329,7 +321,8 @@ mod tests {
             .map(|(id, size)| (id, put(format!("{{k}}{id}"), size), now));
         let all = coalesce(&keyspace, writes);
         for coalesced in &all {
-            assert!(coalesced.ids.len() == 1 || coalesced.bytes <= MOST_BYTES);
+            let bytes: usize = coalesced.ids.iter().map(|id| sizes[*id as usize]).sum();
+            assert!(coalesced.ids.len() == 1 || bytes <= MOST_BYTES);
         }
         assert!(
             all.iter().any(|coalesced| coalesced.ids == [1]),

@@ -135,6 +135,7 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
             in_flight: dispatch.admit(1).unwrap(),
             request,
             span: Span::none(),
+            account: Account::default(),
             _key_guard: None,
             earlier_time: Duration::ZERO,
             earlier_attempts: 0,
@@ -166,7 +167,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
         }])
     };
     let request = RoutedRequest {
-        session: Some(session.clone()),
+        session: Some(Arc::new(session.clone())),
         ..requests::write(keyspace, old, operation(old), Instant::now())
     };
     let view = dispatch.table.view();
@@ -177,6 +178,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
         in_flight: dispatch.admit(1).unwrap(),
         request,
         span: Span::none(),
+        account: Account::default(),
         _key_guard: None,
         earlier_time: Duration::ZERO,
         earlier_attempts: 0,
@@ -206,7 +208,7 @@ fn a_session_read_needs_the_primary_of_a_new_owner_that_the_session_has_not_seen
     let operation = Operation::Read(ReadRequest { seen, ..read.clone() });
     let mut request = RoutedRequest {
         kind: RequestKind::Read(Level::Session),
-        session: Some(session),
+        session: Some(Arc::new(session)),
         ..requests::write(keyspace, old, operation, Instant::now())
     };
     assert!(request.follow_slot(&dispatch.table.view()));

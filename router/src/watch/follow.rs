@@ -185,7 +185,8 @@ impl GroupWatcher<'_> {
                 error.action(),
                 ErrorAction::Retry | ErrorAction::Redirect | ErrorAction::CheckOutcome
             );
-            if !may_pass || began.elapsed() >= GROUP_TIMEOUT {
+            // A watch also waits for memory while its client does not read. That is no outage of the group.
+            if !may_pass || (began.elapsed() >= GROUP_TIMEOUT && error != RequestError::Overloaded) {
                 return Err(error);
             }
             tracing::debug!(group = %self.group, %error, "retrying a step of a watch");

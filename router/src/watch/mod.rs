@@ -30,6 +30,7 @@ use crate::metrics::{Metrics, cause};
 use crate::service::KvService;
 use follow::{GroupWatcher, WatchOutput};
 use fulcrum_common::Keyspace;
+use fulcrum_common::budget::Account;
 use fulcrum_common::routing::RequestKind;
 use fulcrum_common::wire::{status, v1};
 use fulcrum_types::{
@@ -116,10 +117,14 @@ pub(crate) async fn open(
         return Err(RequestError::NotInMode { feature, mode });
     }
     let selection = selection(request.keys);
-    let watched_groups = service.watches.admit(start::owners(&keyspace, &selection).len())?;
+    let owners = start::owners(&keyspace, &selection).len();
+    let mut watched_groups = service.watches.admit(owners)?;
     let (keyspace, mut token) = match from {
         Some(token) => {
             let token = start::resumed(token, &service.dispatch.table.view().map, &keyspace, &selection)?;
+            // The watch follows every group that its token names, even if the group does not exist.
+            drop(watched_groups);
+            watched_groups = service.watches.admit(owners.max(token.groups.len()))?;
             (keyspace, token)
         }
         None => {
@@ -147,7 +152,7 @@ pub(crate) async fn open(
         selection,
         output: WatchOutput { responses, frontier },
     };
-    tokio::spawn(watch.run(ends, watched_groups));
+    Account::current().spawn(watch.run(ends, watched_groups));
     Ok(ReceiverStream::new(stream))
 }
 

@@ -4,6 +4,8 @@ mod console;
 mod encrypted;
 mod end_to_end;
 mod handshakes;
+#[cfg(target_os = "linux")]
+mod hostile;
 mod placement;
 mod readiness;
 mod restored_metadata;

@@ -4,6 +4,7 @@ use super::intent_reads::FoundIntents;
 use crate::event::RequestId;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use fulcrum_common::budget::Share;
 use fulcrum_replication::ReadPermit;
 use fulcrum_types::{
     Answer, IdempotencyKey, Index, Level, LogPosition, Mode, Mono, MoveId, Pull, Query, ReadCheck, RequestError, Role,
@@ -122,6 +123,8 @@ pub(super) struct EvaluatedRead {
     /// Whether the lease check for this read has already passed. The check is not repeated after the read has waited
     /// for transaction decisions.
     pub(super) is_checked: bool,
+    /// Counts a large answer against the node's limit.
+    pub(super) _share: Option<Share>,
 }
 
 /// Pending reads, indexed by request id. The newest read is stored outside the map, because most reads are answered

@@ -178,6 +178,13 @@ impl KeyValueService {
             None if !self.offers(&read) => Err(self.illegal_level(&read)),
             None => self.look_up(node, &read)?,
         };
+        let share = match answer.as_ref().map_or(Ok(None), |answer| node.hold_result(answer)) {
+            Ok(share) => share,
+            Err(throttled) => {
+                node.reply(id, Err(throttled));
+                return Ok(());
+            }
+        };
         let intents = match &mut answer {
             Ok(answer) => self.find_intents(node, &read, answer)?,
             Err(_) => FoundIntents::default(),
@@ -198,6 +205,7 @@ impl KeyValueService {
             role: self.log.last_status().role,
             intents,
             is_checked: false,
+            _share: share,
         });
         Ok(())
     }

@@ -9,6 +9,7 @@ use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
 use fulcrum_common::key::{validate_keys, validate_writes};
+use fulcrum_common::limits::LARGE_BYTES;
 use fulcrum_replication::leaderless::{self, Input, Reply};
 use fulcrum_types::{
     Answer, Answered, Epoch, Fsync, GroupRequest, Index, Level, Mode, Mono, MoveAnswer, Now, Operation, Query,
@@ -18,6 +19,8 @@ use std::time::Duration;
 
 /// The node fails a request this long after its deadline. The core answers earlier, and its error names the cause.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+/// Limit for the siblings that the writes of one request leave in place.
+const REWRITTEN_BYTES_MAX: usize = 24 * 1024 * 1024;
 
 /// A request that the core has not answered yet.
 pub(super) struct PendingRequest {
@@ -51,6 +54,12 @@ impl LeaderlessService {
     ) -> Result<(), ReplicaFault> {
         let deadline = now.mono + request.deadline;
         if let Err(error) = self.check_request(node, &request) {
+            node.reply(id, Err(error));
+            return Ok(());
+        }
+        if let Operation::Write(requests) = &request.operation
+            && let Some(error) = self.check_rewrites(node, requests)?
+        {
             node.reply(id, Err(error));
             return Ok(());
         }
@@ -96,6 +105,31 @@ impl LeaderlessService {
             true => Err(RequestError::NotReady),
             false => Ok(()),
         }
+    }
+
+    /// Returns the error for writes that would store and send too many siblings again. A delete of a few bytes can cost
+    /// 12 MiB.
+    fn check_rewrites(
+        &mut self,
+        node: &mut NodeContext,
+        requests: &[WriteRequest],
+    ) -> Result<Option<RequestError>, ReplicaFault> {
+        let is_busy = node.io.store.pending_bytes() > node.settings.staged_bytes_max / 8;
+        if !is_busy && matches!(requests, [request] if request.ops.len() == 1) {
+            return Ok(None);
+        }
+        let ops = requests.iter().flat_map(|request| &request.ops);
+        let bytes = self.with_core(node, |core, store| {
+            core.rewritten_bytes(ops, REWRITTEN_BYTES_MAX, store)
+        })?;
+        if bytes > REWRITTEN_BYTES_MAX {
+            let reason = format!(
+                "the writes leave more than {REWRITTEN_BYTES_MAX} bytes of siblings in place; none was applied; split \
+                 the batch, or send the contexts of the keys"
+            );
+            return Ok(Some(RequestError::Invalid { reason }));
+        }
+        Ok((is_busy && bytes >= LARGE_BYTES).then(|| RequestError::throttled(bytes)))
     }
 
     fn has_no_log(&self) -> RequestError {
@@ -173,10 +207,15 @@ impl LeaderlessService {
             return;
         };
         // The slots of a read can have left the group while the read waited.
-        let result = self.check_read_slots(node, &request.kind).and(result).map(|reply| {
-            self.count(node, now, &request, &reply.answer);
-            self.answered(node, now, &request, reply)
-        });
+        let result = self
+            .check_read_slots(node, &request.kind)
+            .and(result)
+            .and_then(|reply| {
+                let share = node.hold_result(&reply.answer)?;
+                node.replied.extend(share);
+                self.count(node, now, &request, &reply.answer);
+                Ok(self.answered(node, now, &request, reply))
+            });
         match result {
             Ok(answered) if answered.receipt.basis == StalenessBasis::Repair => {
                 node.requests.remove(id);

@@ -6,14 +6,18 @@ use super::write_latencies::WriteLatencies;
 use crate::event::{Observation, Output, RequestId};
 use crate::log::NodeIo;
 use crate::storage::Store;
+use fulcrum_common::budget::{Budget, Share};
+use fulcrum_common::limits::LARGE_BYTES;
 use fulcrum_common::map::ClusterMap;
 use fulcrum_replication::ProposalId;
-use fulcrum_types::{Answered, BootId, GroupId, GroupRequest, MapVersion, RequestError};
+use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, RequestError};
 use std::sync::Arc;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
 /// the two kinds of id do not collide.
 const OWN: u64 = 1 << 63;
+/// Limit for the large results of reads that are evaluated and have not left the node.
+const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
@@ -29,6 +33,9 @@ pub(crate) struct NodeContext {
     pub(crate) calls: PendingCalls,
     pub(crate) write_latencies: WriteLatencies,
     own_proposals: u64,
+    read_results: Budget,
+    /// The shares of the read results in `io.out`.
+    pub(crate) replied: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
 }
@@ -50,6 +57,8 @@ impl NodeContext {
             calls: Default::default(),
             write_latencies: Default::default(),
             own_proposals: 0,
+            read_results: Budget::new(READ_RESULT_BYTES),
+            replied: Vec::new(),
         }
     }
 
@@ -89,6 +98,15 @@ impl NodeContext {
     /// with this home group did not commit.
     pub(crate) fn is_drained(&self, home: GroupId) -> bool {
         self.map.as_ref().is_some_and(|map| map.is_drained(home))
+    }
+
+    /// Counts the result of a read while the share lives. Fails if it is large and the node holds too many others.
+    pub(crate) fn hold_result(&self, answer: &Answer) -> Result<Option<Share>, RequestError> {
+        match answer.read_bytes() {
+            bytes if bytes < LARGE_BYTES => Ok(None),
+            bytes if self.read_results.is_spent() => Err(RequestError::throttled(bytes)),
+            bytes => Ok(Some(self.read_results.take(bytes))),
+        }
     }
 
     pub(crate) fn reply(&mut self, id: RequestId, result: Result<Answered, RequestError>) {

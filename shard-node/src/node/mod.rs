@@ -197,6 +197,7 @@ impl Node {
             self.each(now, |replica, node| replica.release(node, now));
         }
         out.append(&mut self.context.io.out);
+        self.context.replied.clear();
     }
 
     /// Ends an iteration of the event loop. Read `now` after the last [`Node::handle`], because reads are answered only
@@ -214,6 +215,7 @@ impl Node {
             self.context.io.store.close_iteration();
         }
         out.append(&mut self.context.io.out);
+        self.context.replied.clear();
         again && self.fatal.is_none()
     }
 

@@ -4,17 +4,21 @@
 //! accepts requests only while the client reads responses. A client that stops reading therefore uses no more memory
 //! than its outstanding responses need.
 
+use fulcrum_common::listener::Batches;
 use fulcrum_common::wire::Malformed;
-use fulcrum_common::wire::batch::{ANSWER_BYTES, Batch, BatchBuilder};
+use fulcrum_common::wire::batch::{Batch, BatchBuilder};
+use fulcrum_types::RequestError;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Maximum number of messages that one poll accepts, so that one stream cannot delay the others.
 const MESSAGES_A_POLL: usize = 16;
+/// The stream accepts no requests while so many bytes of responses wait to be sent.
+const UNSENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 struct ResponseQueue<A> {
     ready: BatchBuilder<A>,
@@ -27,11 +31,20 @@ pub(crate) struct Outbox<A> {
     state: Mutex<ResponseQueue<A>>,
 }
 
-impl<A: Message> Outbox<A> {
+/// A response on a stream.
+pub(crate) trait StreamResponse: Message {
+    /// The id of its request.
+    fn id(&self) -> u64;
+
+    /// Creates the response to a request that has failed.
+    fn failure(id: u64, error: RequestError) -> Self;
+}
+
+impl<A: StreamResponse> Outbox<A> {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(ResponseQueue {
-                ready: BatchBuilder::of_at_most(ANSWER_BYTES),
+                ready: BatchBuilder::for_responses(),
                 outstanding: 0,
                 waker: None,
             }),
@@ -51,14 +64,19 @@ impl<A: Message> Outbox<A> {
 
     /// Queues a finished response and decrements the outstanding count.
     pub(super) fn deliver(&self, answer: &A) {
-        self.fill(|batch| batch.push(answer));
+        self.fill(answer.id(), |batch| batch.push(answer));
     }
 
-    /// Queues a finished response, which `put` encodes, and decrements the outstanding count.
-    pub(super) fn fill(&self, put: impl FnOnce(&mut BatchBuilder<A>)) {
+    /// Queues a finished response, which `put` encodes, and decrements the outstanding count. A response that
+    /// exceeds a message becomes an error, because it would break the stream.
+    pub(super) fn fill(&self, id: u64, put: impl FnOnce(&mut BatchBuilder<A>)) {
         let mut state = self.state();
         state.outstanding = state.outstanding.saturating_sub(1);
         put(&mut state.ready);
+        if let Some(oversized) = state.ready.remove_oversized() {
+            let reason = format!("cannot send the response: {}", oversized.0);
+            state.ready.push(&A::failure(id, RequestError::Unknown { reason }));
+        }
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -69,6 +87,11 @@ impl<A: Message> Outbox<A> {
     /// Number of expected responses that are not finished yet.
     pub(super) fn outstanding(&self) -> usize {
         self.state().outstanding
+    }
+
+    /// Size of the responses that wait to be sent.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.state().ready.queued_bytes()
     }
 
     /// Takes all finished responses. If none is ready, waits, or returns `None` if no more will come.
@@ -90,7 +113,7 @@ pub(super) type TakeIn<In, A> = Box<dyn FnMut(Batch<In>, &Arc<Outbox<A>>) -> Res
 
 /// Accepts batches of requests and sends batches of responses.
 pub(crate) struct Duplex<In, A> {
-    pub(super) input: Streaming<Batch<In>>,
+    pub(super) input: Batches<In>,
     pub(super) outbox: Arc<Outbox<A>>,
     pub(super) take_in: TakeIn<In, A>,
     /// Number of outstanding responses at which the stream stops accepting requests.
@@ -98,15 +121,20 @@ pub(crate) struct Duplex<In, A> {
     pub(super) ended: bool,
 }
 
-impl<In: Message + Default, A: Message> Duplex<In, A> {
+impl<In: Message + Default, A: StreamResponse> Duplex<In, A> {
     fn accept_messages(&mut self, context: &mut Context<'_>) {
         for _ in 0..MESSAGES_A_POLL {
-            if self.ended || self.outbox.outstanding() >= self.pause_at {
+            if self.ended
+                || self.outbox.outstanding() >= self.pause_at
+                || self.outbox.unsent_bytes() >= UNSENT_BYTES_MAX
+            {
                 return;
             }
             match self.input.poll_next_unpin(context) {
                 // After a malformed request, accept nothing more from this client.
-                Poll::Ready(Some(Ok(batch))) => self.ended = (self.take_in)(batch, &self.outbox).is_err(),
+                Poll::Ready(Some(Ok((batch, account)))) => {
+                    self.ended = account.enter(|| (self.take_in)(batch, &self.outbox)).is_err()
+                }
                 // The input has failed or ended. Earlier requests still get their responses, if the client can be
                 // reached.
                 Poll::Ready(Some(Err(_)) | None) => self.ended = true,
@@ -120,7 +148,7 @@ impl<In: Message + Default, A: Message> Duplex<In, A> {
 
 impl<In, A> Unpin for Duplex<In, A> {}
 
-impl<In: Message + Default, A: Message> Stream for Duplex<In, A> {
+impl<In: Message + Default, A: StreamResponse> Stream for Duplex<In, A> {
     type Item = Result<Batch<A>, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -134,7 +162,7 @@ impl<In: Message + Default, A: Message> Stream for Duplex<In, A> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::wire::batch::PipelineResponse;
+    use fulcrum_common::wire::batch::{PassthroughKind, PipelineResponse};
     use fulcrum_common::wire::v1;
     use std::future::poll_fn;
 
@@ -167,5 +195,20 @@ mod tests {
             Some(vec![3])
         );
         assert_eq!(ids(poll_fn(|context| outbox.poll_take(context, true)).await), None);
+    }
+
+    #[tokio::test]
+    async fn a_response_that_exceeds_a_message_becomes_an_error() {
+        let outbox = Outbox::new();
+        let oversized = vec![0; fulcrum_common::limits::MAX_MESSAGE_BYTES].into();
+        outbox.deliver(&answer(1));
+        outbox.fill(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
+        assert!(outbox.unsent_bytes() < 1000);
+        for id in [1, 2] {
+            assert_eq!(
+                ids(poll_fn(|context| outbox.poll_take(context, true)).await),
+                Some(vec![id])
+            );
+        }
     }
 }

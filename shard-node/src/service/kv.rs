@@ -2,23 +2,25 @@
 //! router.
 
 use super::convert::{self, Frame, Part, PartAnswer};
-use super::duplex::{Duplex, Outbox};
+use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::{ServiceContext, asked_by, respond};
 use crate::event_loop::Inquiry;
 use fulcrum_common::ClusterMap;
 use fulcrum_common::auth::Caller;
+use fulcrum_common::budget::Account;
 use fulcrum_common::entropy::random_u64;
 use fulcrum_common::limits::MAX_BATCH_OPS;
+use fulcrum_common::listener::StreamMessages;
 use fulcrum_common::wire::Malformed;
-use fulcrum_common::wire::batch::PipelineRequest;
-use fulcrum_common::wire::batch_get::limit_size;
+use fulcrum_common::wire::batch::{PipelineRequest, PipelineResponse};
+use fulcrum_common::wire::batch_get::BatchGetCollector;
 use fulcrum_common::wire::rights::{Needs, permitted};
 use fulcrum_common::wire::status::{error_to_status, error_to_wire};
 use fulcrum_common::wire::trace;
+use fulcrum_common::wire::v1::batch_write_response::Item;
 use fulcrum_common::wire::v1::{self, PipelineAnswer};
 use fulcrum_types::{Answered, GroupRequest, Mono, RequestError, TraceContext};
-use futures::future::join_all;
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -40,45 +42,40 @@ impl KvService {
             map: self.context.map(),
             deadline,
         };
-        let asked = ask(&frame, permitted(request)?);
-        let answered = match asked {
-            Ok(request) => self.context.ask(request, trace).await,
-            Err(error) => Err(error),
-        };
+        let request = ask(&frame, permitted(request)?).map_err(|error| error_to_status(&error))?;
+        let (answered, charge) = self.context.ask(request, trace).await;
+        Account::current().keep(charge);
         respond(answered.and_then(answer))
     }
 
-    /// Sends the parts of a batch to their groups concurrently. Stores each result at its item's position in the batch.
-    /// If a group returns an error, all its items get that error.
-    async fn call_parts<Item: Clone + Default + for<'a> From<&'a RequestError>>(
+    /// Sends the parts of a batch to their groups concurrently. Passes each result to `done` as it arrives, with the
+    /// positions of its items in the batch.
+    async fn call_parts<T>(
         &self,
         parts: Vec<Part>,
         trace: Option<TraceContext>,
-        answer: fn(Answered) -> PartAnswer<Item>,
-    ) -> (Vec<Item>, Vec<v1::Receipt>) {
-        let total = parts.iter().map(|part| part.at.len()).sum();
-        let mut items = vec![Item::default(); total];
-        let mut receipts = Vec::with_capacity(parts.len());
-        let asked = parts.into_iter().map(|Part { at, request }| async move {
-            let answered = self.context.ask(request, trace).await;
-            (at, answered.and_then(answer))
-        });
-        for (at, answered) in join_all(asked).await {
-            match answered {
-                Ok((answers, receipt)) => {
-                    receipts.push(receipt);
-                    for (at, answer) in at.into_iter().zip(answers) {
-                        items[at] = answer;
-                    }
-                }
-                Err(error) => {
-                    for at in at {
-                        items[at] = Item::from(&error);
-                    }
-                }
-            }
+        answer: fn(Answered) -> PartAnswer<T>,
+        mut done: impl FnMut(&[usize], PartAnswer<T>),
+    ) {
+        let ask = |Part { at, request }| async move { (at, self.context.ask(request, trace).await) };
+        let mut asked: FuturesUnordered<_> = parts.into_iter().map(ask).collect();
+        while let Some((at, (result, _charge))) = asked.next().await {
+            done(&at, result.and_then(answer));
         }
-        (items, receipts)
+    }
+}
+
+fn items_of(parts: &[Part]) -> usize {
+    parts.iter().map(|part| part.at.len()).sum()
+}
+
+impl StreamResponse for PipelineAnswer {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn failure(id: u64, error: RequestError) -> Self {
+        ResponseKind::Get.answer(id, Err(error))
     }
 }
 
@@ -149,16 +146,17 @@ impl ServiceContext {
             None => (
                 ResponseKind::Get,
                 Err(RequestError::Invalid {
-                    reason: "op is missing; set it to get, put, delete or increment".to_owned(),
+                    reason: "op is missing, or its lists are too long; set it to get, put, delete or increment"
+                        .to_owned(),
                 }),
             ),
         };
         outbox.expect();
-        let to = outbox.clone();
-        let reply = Box::new(move |result| to.deliver(&kind.answer(id, result)));
-        let submitted = checked
-            .and(asked)
-            .and_then(|request| self.inbox.submit(request, trace, now, reply));
+        let submitted = checked.and(asked).and_then(|request| {
+            let to = outbox.clone();
+            let deliver = move |result| to.deliver(&kind.answer(id, result));
+            self.ask_then(request, trace, now, deliver)
+        });
         if let Err(error) = submitted {
             outbox.deliver(&kind.answer(id, Err(error)));
         }
@@ -214,10 +212,10 @@ impl v1::kv_server::Kv for KvService {
         let parts = frame
             .batch_get(permitted(request)?)
             .map_err(|error| error_to_status(&error))?;
-        let (items, receipts) = self.call_parts(parts, trace, convert::values).await;
-        let mut response = v1::BatchGetResponse { items, receipts };
-        limit_size(&mut response);
-        Ok(Response::new(response))
+        let mut collector = BatchGetCollector::new(items_of(&parts));
+        self.call_parts(parts, trace, convert::values, |at, result| collector.add(at, result))
+            .await;
+        Ok(Response::new(collector.finish()))
     }
 
     async fn batch_write(
@@ -232,7 +230,19 @@ impl v1::kv_server::Kv for KvService {
         let parts = frame
             .batch_write(permitted(request)?)
             .map_err(|error| error_to_status(&error))?;
-        let (items, receipts) = self.call_parts(parts, trace, convert::outcomes).await;
+        let (mut items, mut receipts) = (vec![Item::default(); items_of(&parts)], Vec::new());
+        let done = |positions: &[usize], result: PartAnswer<Item>| match result {
+            Ok((outcomes, receipt)) => {
+                receipts.push(receipt);
+                positions
+                    .iter()
+                    .zip(outcomes)
+                    .for_each(|(at, outcome)| items[*at] = outcome);
+            }
+            Err(error) => positions.iter().for_each(|at| items[*at] = Item::from(&error)),
+        };
+        self.call_parts(parts, trace, convert::outcomes, done).await;
+        receipts.sort_by_key(|receipt| receipt.group);
         Ok(Response::new(v1::BatchWriteResponse { items, receipts }))
     }
 
@@ -254,7 +264,7 @@ impl v1::kv_server::Kv for KvService {
         Err(error_to_status(&RequestError::Invalid { reason }))
     }
 
-    type PipelineStream = Duplex<v1::PipelineOp, PipelineAnswer>;
+    type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn pipeline(
         &self,
@@ -262,13 +272,15 @@ impl v1::kv_server::Kv for KvService {
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let context = self.context.clone();
         let caller = Caller::of(&request)?;
-        Ok(Response::new(Duplex {
-            input: request.into_inner(),
+        let messages = StreamMessages::of(&request);
+        let duplex = Duplex {
+            input: messages.requests(request.into_inner()),
             outbox: Outbox::new(),
             take_in: Box::new(move |batch, outbox| context.take_in(&caller, batch, outbox)),
             pause_at: self.context.outstanding_per_stream,
             ended: false,
-        }))
+        };
+        Ok(Response::new(messages.responses(duplex)))
     }
 }
 
@@ -301,6 +313,7 @@ mod tests {
             clock: Arc::new(ManualClock::default()),
             default_deadline: Duration::from_secs(1),
             outstanding_per_stream: 1,
+            budgets: crate::service::RequestBudgets::new(1),
         };
         let outbox = Outbox::new();
         let take_in = |count| context.take_in(&Caller::anyone(), empty(count), &outbox);

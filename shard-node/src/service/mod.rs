@@ -10,21 +10,22 @@ mod duplex;
 mod force;
 mod kv;
 mod shard;
+mod submit;
 
 pub(crate) use kv::KvService;
 pub(crate) use shard::ShardService;
+pub(crate) use submit::RequestBudgets;
 
-use crate::event::RequestId;
 use crate::inbox::Inbox;
 use crate::slot_moves::ScaleReports;
 use fulcrum_common::metadata::GuardedMetadata;
 use fulcrum_common::wire::status::error_to_status;
 use fulcrum_common::wire::{timeout, trace};
 use fulcrum_common::{Clock, ClusterMap};
-use fulcrum_types::{Answered, GroupRequest, Operation, RequestError, TraceContext};
+use fulcrum_types::{RequestError, TraceContext};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 /// What all services need to handle a request.
@@ -37,37 +38,12 @@ pub(crate) struct ServiceContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) default_deadline: Duration,
     pub(crate) outstanding_per_stream: usize,
+    pub(crate) budgets: RequestBudgets,
 }
 
 impl ServiceContext {
     fn map(&self) -> Arc<ClusterMap> {
         self.map.borrow().clone()
-    }
-
-    /// Sends a request to the node and waits for the response. Dropping the future cancels the request.
-    async fn ask(&self, request: GroupRequest, trace: Option<TraceContext>) -> Result<Answered, RequestError> {
-        let writes = matches!(request.operation, Operation::Write(_));
-        let (reply, answer) = oneshot::channel();
-        let deliver = move |result| {
-            // The send fails if the caller is gone.
-            let _ = reply.send(result);
-        };
-        let now = self.clock.now().mono;
-        let id = self.inbox.submit(request, trace, now, Box::new(deliver))?;
-        let mut asking = Asking {
-            inbox: &self.inbox,
-            id: Some(id),
-        };
-        let result = answer.await;
-        asking.id = None;
-        result.unwrap_or_else(|_| {
-            let reason = "the node stopped before it answered".to_owned();
-            Err(if writes {
-                RequestError::Unknown { reason }
-            } else {
-                RequestError::Stopped { reason }
-            })
-        })
     }
 
     /// Returns the deadline of a unary call, from its `grpc-timeout` header.
@@ -88,20 +64,6 @@ impl ServiceContext {
 
 fn bounded(deadline: Duration) -> Duration {
     deadline.min(timeout::LONGEST_DEADLINE)
-}
-
-/// A guard that cancels a request in flight when the guard is dropped.
-struct Asking<'a> {
-    inbox: &'a Inbox,
-    id: Option<RequestId>,
-}
-
-impl Drop for Asking<'_> {
-    fn drop(&mut self) {
-        if let Some(id) = self.id {
-            self.inbox.cancel(id);
-        }
-    }
 }
 
 /// Returns the caller's span, if its trace is recorded. A node never starts a trace itself, because routers and clients

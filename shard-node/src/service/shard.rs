@@ -3,7 +3,7 @@
 
 use super::certificates::{certificate_to_wire, notes_to_wire};
 use super::convert;
-use super::duplex::{Duplex, Outbox};
+use super::duplex::{Duplex, Outbox, StreamResponse};
 use super::force::may_force;
 use super::{ServiceContext, bounded};
 use crate::event::Event;
@@ -12,6 +12,8 @@ use crate::failover_history::PastFailover;
 use crate::inbox::Notice;
 use crate::node::{GroupStatus, NodeStatus};
 use crate::slot_moves::ScaleProgress;
+use fulcrum_common::limits::LARGE_BYTES;
+use fulcrum_common::listener::StreamMessages;
 use fulcrum_common::wire::batch::{About, RequestBatch};
 use fulcrum_common::wire::internal;
 use fulcrum_common::wire::kv::KeyValues;
@@ -29,6 +31,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 
+/// Large read results are throttled while so many bytes wait to be sent to their router. Small ones queue behind them.
+const UNSENT_BYTES: usize = 8 * 1024 * 1024;
+
 pub(crate) struct ShardService {
     pub(crate) context: ServiceContext,
 }
@@ -39,11 +44,12 @@ impl ServiceContext {
     /// If the stream has too many outstanding requests, the request fails at once with `Overloaded`. The node does not
     /// pause the stream, because that would also delay the router's requests to other groups.
     fn exchange(&self, now: Mono, wire: internal::Request, outbox: &Arc<Outbox<internal::Response>>) {
-        let (id, passthrough) = (wire.id, wire.passthrough);
+        let (id, passthrough, allowance) = (wire.id, wire.passthrough, wire.allowance as usize);
         let trace = trace::from_wire(&wire.trace);
         let crowded = outbox.expect() >= self.outstanding_per_stream;
         let to = outbox.clone();
-        let reply = Box::new(move |result| to.answer(id, passthrough, result));
+        let reply =
+            move |result: Result<_, _>| to.answer(id, passthrough, result.and_then(|one| to.admit(one, allowance)));
         let asked = match request_from_wire(wire) {
             _ if crowded => Err(RequestError::Overloaded),
             Ok(request) => Ok(GroupRequest {
@@ -52,7 +58,7 @@ impl ServiceContext {
             }),
             Err(malformed) => Err(malformed.into()),
         };
-        let submitted = asked.and_then(|request| self.inbox.submit(request, trace, now, reply));
+        let submitted = asked.and_then(|request| self.submit(request, trace, now, reply));
         if let Err(error) = submitted {
             outbox.deliver(&response_to_wire(id, Err(error)));
         }
@@ -91,7 +97,7 @@ impl internal::shard_server::Shard for ShardService {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let context = self.context.clone();
         Ok(Response::new(Duplex {
-            input: request.into_inner(),
+            input: StreamMessages::default().requests(request.into_inner()),
             outbox: Outbox::new(),
             take_in: Box::new(move |batch, outbox| {
                 let now = context.clock.now().mono;
@@ -212,7 +218,26 @@ impl internal::shard_server::Shard for ShardService {
     }
 }
 
+impl StreamResponse for internal::Response {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn failure(id: u64, error: RequestError) -> Self {
+        response_to_wire(id, Err(error))
+    }
+}
+
 impl Outbox<internal::Response> {
+    /// Drops a read result that the router or this stream has no memory for. An `allowance` of 0 is unlimited.
+    fn admit(&self, answered: Answered, allowance: usize) -> Result<Answered, RequestError> {
+        let bytes = answered.answer.read_bytes();
+        if (1..bytes).contains(&allowance) || (bytes >= LARGE_BYTES && self.unsent_bytes() >= UNSENT_BYTES) {
+            return Err(RequestError::throttled(bytes));
+        }
+        Ok(answered)
+    }
+
     /// Queues the response to a request. A passthrough response is encoded in the client's format, so the router does
     /// not have to decode it.
     fn answer(&self, id: u64, passthrough: bool, result: Result<Answered, RequestError>) {
@@ -236,7 +261,9 @@ impl Outbox<internal::Response> {
             Answer::Values(values) if values.len() != 1 => {
                 let values: Vec<Option<v1::Value>> = values.into_iter().map(|value| value.map(Into::into)).collect();
                 let receipt = answered.receipt.into();
-                self.fill(|batch| batch.push_passthrough_many(id, &values, receipt, &about, Vec::new()));
+                self.fill(id, |batch| {
+                    batch.push_passthrough_many(id, &values, receipt, &about, Vec::new())
+                });
             }
             Answer::Written(results) if results.len() != 1 => {
                 let only = |mut outcomes: Vec<WriteOutcome>| outcomes.pop().map(WriteOutcome::into_result).transpose();
@@ -245,22 +272,26 @@ impl Outbox<internal::Response> {
                 let outcome = |result: Result<Option<WriteOutcome>, RequestError>| result.ok()?.map(Into::into);
                 let outcomes: Vec<Option<v1::WriteOutcome>> = results.into_iter().map(outcome).collect();
                 let receipt = answered.receipt.into();
-                self.fill(|batch| batch.push_passthrough_many(id, &outcomes, receipt, &about, errors));
+                self.fill(id, |batch| {
+                    batch.push_passthrough_many(id, &outcomes, receipt, &about, errors)
+                });
             }
             Answer::Objects(objects) if objects.len() != 1 => {
                 let responses = objects
                     .into_iter()
                     .map(|object| KeyValues::from(object).into_response(None));
                 let (responses, receipt) = (responses.collect::<Vec<_>>(), answered.receipt.into());
-                self.fill(|batch| batch.push_passthrough_objects(id, &responses, receipt, &about));
+                self.fill(id, |batch| {
+                    batch.push_passthrough_objects(id, &responses, receipt, &about)
+                });
             }
             Answer::Values(_) | Answer::Objects(_) => {
                 let message = convert::get_response(answered)?;
-                self.fill(|batch| batch.push_passthrough(id, &message, &about));
+                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
             }
             _ => {
                 let message = convert::write_response(answered)?;
-                self.fill(|batch| batch.push_passthrough(id, &message, &about));
+                self.fill(id, |batch| batch.push_passthrough(id, &message, &about));
             }
         }
         Ok(())

@@ -5,8 +5,10 @@
 //! messages, because older ones would be outdated after a reconnect.
 
 use bytes::Bytes;
+use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
 use futures::Stream;
+use prost::Message;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +29,7 @@ struct PeerQueue {
     waker: Option<Waker>,
     dropped: u64,
     sent: u64,
+    has_met_oversized: bool,
 }
 
 impl PeerQueue {
@@ -72,6 +75,19 @@ impl Outgoing {
 
     pub(crate) fn push(&self, message: PeerMessage) {
         let mut state = self.state();
+        // Such a message would break the link that all groups share, and again with each retransmission.
+        if message.encoded_len() + MESSAGE_BYTES > MAX_MESSAGE_BYTES {
+            state.dropped += 1;
+            if !std::mem::replace(&mut state.has_met_oversized, true) {
+                let (group, bytes) = (message.group, message.body.len());
+                tracing::error!(
+                    group,
+                    bytes,
+                    "dropped a message to a peer that exceeds the size limit; this is a bug"
+                );
+            }
+            return;
+        }
         state.bytes += size(&message.body);
         state.messages.push_back(message);
         while state.messages.len() > 1 && state.bytes > self.bound_bytes {
@@ -214,6 +230,14 @@ mod tests {
         // be sent.
         queue.push(message(5, 1000));
         assert_eq!(queue.depth().messages, 1);
+    }
+
+    #[test]
+    fn a_message_that_would_break_the_link_is_dropped() {
+        let queue = Outgoing::new(usize::MAX);
+        queue.push(message(1, MAX_MESSAGE_BYTES));
+        queue.push(message(2, 10));
+        assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 1));
     }
 
     #[test]

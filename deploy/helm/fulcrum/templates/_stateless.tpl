@@ -61,6 +61,9 @@ spec:
             {{- $domain := include "fulcrum.podDomain" (dict "root" .root "component" "shard-node") }}
             - --nodes={{ range until 3 }}{{ include "fulcrum.fullname" $.root }}-shard-node-{{ . }}.{{ $domain }}:7401,{{ end }}{{ $domain }}:7401
           env:
+            {{- with .values.memory }}
+            - {name: FULCRUM__{{ upper $.component }}__MEMORY, value: {{ . }}}
+            {{- end }}
             {{- include "fulcrum.env" . | nindent 12 }}
           ports:
             {{- include "fulcrum.ports" . | nindent 12 }}

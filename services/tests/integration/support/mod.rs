@@ -107,6 +107,15 @@ impl Service {
         (address("address").unwrap(), address("metrics"))
     }
 
+    /// The most memory that the process has had, in MiB.
+    #[cfg(target_os = "linux")]
+    pub fn peak_mib(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let kib = peak.unwrap_or_else(|| panic!("the process has ended: {}", self.log()));
+        kib.trim_end_matches("kB").trim().parse::<u64>().unwrap() / 1024
+    }
+
     pub fn ask_to_stop(&self) {
         self.signal(Signal::TERM);
     }
@@ -225,6 +234,11 @@ impl World {
             gate_settings: Vec::new(),
             encrypted: None,
         })
+    }
+
+    #[cfg(target_os = "linux")]
+    pub fn node_address(&self, node: usize) -> String {
+        self.listen[node - 1].address().unwrap().to_string()
     }
 
     pub fn data_dir(&self, node: usize) -> PathBuf {

@@ -39,6 +39,7 @@ mod peers;
 mod reads;
 mod records;
 mod repair;
+mod rewrites;
 mod scrub;
 #[cfg(test)]
 mod tests;

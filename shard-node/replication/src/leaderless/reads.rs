@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Maximum size of the objects that a get of several keys returns.
 const GET_BYTES: usize = 8 * 1024 * 1024;
+/// A read that waits for peers keeps a draft up to this size. Thousands can wait, so larger ones are read again.
+const KEPT_DRAFT_BYTES: usize = 16 * 1024;
 /// If the first round of a scan finds no row, a second one examines this many records more than it may return. There is
 /// no third round. The first round examines no extra records, because peers would send them again for the next page.
 const SKIPPED_IN_SECOND_ROUND: usize = 512;
@@ -407,7 +409,8 @@ impl Core {
                     return Ok(Err(too_large()));
                 };
                 let answer = self.answer_get(step, read, &objects);
-                read.draft = Some(self.draft_of(now, read, answer));
+                let is_small = answer.read_bytes() <= KEPT_DRAFT_BYTES;
+                read.draft = Some(self.draft_of(now, read, answer)).filter(|_| is_small);
                 let keys = objects
                     .into_iter()
                     .map(|(key, object)| (key, object.digest()))

@@ -56,6 +56,16 @@ impl Log {
         self.bytes
     }
 
+    /// Size of the entries after `index`.
+    pub(super) fn bytes_after(&self, index: Index) -> usize {
+        let after = self
+            .entries
+            .iter()
+            .rev()
+            .take_while(|entry| entry.position.index > index);
+        after.map(Entry::size).sum()
+    }
+
     pub(super) fn starts(&self) -> &[(Epoch, Index)] {
         &self.starts
     }

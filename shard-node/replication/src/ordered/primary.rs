@@ -10,6 +10,12 @@ use crate::contract::{Effect, PeerStatus, Proposal, ProposalError, ReadError};
 use fulcrum_types::{Entry, Index, LogPosition, Mono, NodeId, Now, Payload, ReplicatedTime};
 use std::collections::{BTreeMap, VecDeque};
 
+/// The primary rejects large commands while so many bytes wait for slow replicas. The entries stay in memory even after
+/// the deadlines of their requests.
+const UNACKNOWLEDGED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// `waiting_max` already limits the memory of smaller commands.
+const LARGE_COMMAND_BYTES: usize = 4 * 1024;
+
 /// Which proposals the primary accepts now.
 struct Admission {
     room: usize,
@@ -183,6 +189,7 @@ impl OrderedReplica {
 
     pub(super) fn on_propose(&mut self, now: Now, commands: Vec<Proposal>, effects: &mut Vec<Effect>) {
         let mut admitted = self.admission(now);
+        let mut backlog = None;
         let mut entries = Vec::with_capacity(commands.len());
         for Proposal {
             id,
@@ -192,7 +199,17 @@ impl OrderedReplica {
             protected,
         } in commands
         {
-            if let Err(reason) = admitted.take_one(ends_doubt) {
+            let is_full = command.len() >= LARGE_COMMAND_BYTES && !ends_doubt && {
+                let backlog = backlog.get_or_insert_with(|| self.unacknowledged_bytes());
+                *backlog += command.len();
+                *backlog > UNACKNOWLEDGED_BYTES_MAX + command.len()
+            };
+            let room = admitted.take_one(ends_doubt).and(if is_full {
+                Err(ProposalError::Overloaded)
+            } else {
+                Ok(())
+            });
+            if let Err(reason) = room {
                 effects.push(Effect::ProposalRejected { id, reason });
                 continue;
             }
@@ -240,6 +257,14 @@ impl OrderedReplica {
             self.append(vec![entry], effects);
             self.replicate(now, effects);
         }
+    }
+
+    fn unacknowledged_bytes(&self) -> usize {
+        let acknowledged = self
+            .primary
+            .as_ref()
+            .map_or(self.commit, |primary| primary.acknowledged);
+        self.log.bytes_after(acknowledged)
     }
 
     /// How many proposals the primary accepts now, and the error with which it rejects the rest (rule 6).
