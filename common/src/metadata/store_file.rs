@@ -2,7 +2,7 @@
 //!
 //! This design suits single-process clusters. Their metadata has a few KB. It changes only if a node starts or stops, a
 //! group fails over or changes its members, or an operator changes something. In addition, each node that receives
-//! writes records a disk version every 5 s. Lease renewals do not change the file.
+//! writes records a disk version every 500 ms. Lease renewals do not change the file.
 //!
 //! Content: a line with the format number and the cluster's id, then a [`MetadataSnapshot`].
 

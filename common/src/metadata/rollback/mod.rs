@@ -192,7 +192,7 @@ impl Keys {
     /// Whether the node must save its copy of the metadata to disk soon after this key changes.
     ///
     /// False for internal keys and disk versions. An outdated disk version in the copy is harmless: if a repair puts it
-    /// back into the store, the node soon records a higher one. A node that writes does so every 5 s.
+    /// back into the store, the node soon records a higher one. A node that writes does so every 500 ms.
     fn is_important(&self, key: &str) -> bool {
         !self.is_internal(key) && !key.starts_with(&format!("{}disks/", self.root))
     }
