@@ -1,7 +1,7 @@
 //! Tests of the simulation of leaderless keyspaces. `cargo xtask sim --mode leaderless` runs more seeds.
 
 use fulcrum_tests::planted::PlantedBug;
-use fulcrum_tests::sim::leaderless::{BOUND_BY_REPAIR, OLD_DISK, REPLACED, RETRIED, SIBLINGS};
+use fulcrum_tests::sim::leaderless::{BOUND_BY_REPAIR, DUPLICATED, OLD_DISK, REPLACED, RETRIED, SIBLINGS};
 use fulcrum_tests::sim::plan::{PlanOptions, Profile};
 use fulcrum_tests::sim::pool::Summary;
 use fulcrum_tests::sim::run::{REGRESSIONS, SeedReport, run, seeds_of};
@@ -24,7 +24,7 @@ fn the_first_seeds_and_those_that_found_bugs_pass_and_reach_the_rare_events() {
     for seed in seeds_of(REGRESSIONS, "l").into_iter().chain(1..=20) {
         summary.add(passing(seed, Profile::Mixed));
     }
-    for event in [SIBLINGS, RETRIED, REPLACED, OLD_DISK, BOUND_BY_REPAIR] {
+    for event in [SIBLINGS, RETRIED, DUPLICATED, REPLACED, OLD_DISK, BOUND_BY_REPAIR] {
         assert!(summary.reached.contains_key(event), "no seed reached '{event}'");
     }
 }

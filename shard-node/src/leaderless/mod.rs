@@ -310,7 +310,11 @@ impl LeaderlessService {
     /// Applies changed options and slots of the keyspace. The core gets new options with the next tick.
     pub(crate) fn set_keyspace(&mut self, keyspace: Arc<Keyspace>) {
         self.mapped_slots = keyspace.slots.set_of(self.id);
-        self.served_slots = keyspace.served_slots(self.id);
+        let served = keyspace.served_slots(self.id);
+        if !std::mem::replace(&mut self.served_slots, served).is_subset(&served) {
+            // The replica may confirm the seal at once, and must not apply a write of a sealed slot afterwards.
+            self.core.cancel_attempts();
+        }
         self.keyspace = keyspace;
         self.next_check = Mono::default();
     }

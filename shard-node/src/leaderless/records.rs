@@ -108,6 +108,7 @@ const fn kind_of(table: Table) -> StateKind {
         Table::Clock => StateKind::Clock,
         Table::Dots => StateKind::Dot,
         Table::Tasks => StateKind::Task,
+        Table::Marks => StateKind::Mark,
     }
 }
 
@@ -143,8 +144,8 @@ impl leaderless::Store for Tables<'_> {
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
-        if table == Table::Objects {
-            self.records.touched.touch(self.store, self.keyspace, key);
+        if table == Table::Objects || (table == Table::Marks && value.is_some()) {
+            self.records.touched.touch(self.store, self.keyspace, table, key);
             if let Some(value) = value.as_ref().filter(|_| self.keyspace.scaling.current.is_some())
                 && matches!(self.records.get(self.store, table, key), Ok(None))
             {

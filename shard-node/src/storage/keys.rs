@@ -54,6 +54,8 @@ pub enum StateKind {
     Dot = 15,
     /// In `leaderless`: keys that wait for garbage collection or expiry.
     Task = 16,
+    /// In `leaderless`: the recent requests that were applied or replaced.
+    Mark = 17,
     /// Index of (time, client). At that time, the state machine deletes the client's old outcomes, or the client.
     ClientDue = 20,
     /// Index of the transactions that are prepared, or committed and not yet resolved by all participants.

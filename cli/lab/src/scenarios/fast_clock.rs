@@ -18,9 +18,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     concept: "Wall clocks",
     text: "With last_writer_wins, replicas order concurrent writes by their wall clocks and keep only the last one. A \
            clock that is ahead makes an earlier write look later. The replicas then drop the write that really was \
-           the last, although they had acknowledged it.",
+           the last, although they had acknowledged it. This keyspace has 2 replicas, because a majority of 3 would \
+           correct the clock.",
     steps: &[
-        "Create the keyspace prices (leaderless, last_writer_wins)",
+        "Create the keyspace prices (leaderless, last_writer_wins, 2 replicas)",
         "Cut a replica off. Write there, and 2 s later on the other side. Heal",
         "Set the clock of that replica 1 h ahead, and repeat this",
         "Correct the clock, and drop the keyspace",
@@ -38,6 +39,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     stage.next_step();
     let options = KeyspaceSpec {
         conflicts: Some("last_writer_wins".to_owned()),
+        replication_factor: Some(2),
         ..spec(Mode::Leaderless, 1)
     };
     stage.lab.create_keyspace(KEYSPACE, options).await?;

@@ -17,7 +17,8 @@ use super::codec::{RANDOM_BITS, mix};
 use super::contract::{Effect, Fault, Table};
 use super::core::{Core, Step};
 use super::counter;
-use super::message::{Header, Objects, Report};
+use super::marks::{Mark, MarkSweep, Request};
+use super::message::{Header, Listed, Objects, Report};
 use super::object::{Content, Object, Tombstone, Version};
 use super::peers::Peer;
 use super::records::{DOT_BYTES, Sender, TIMED, UNLISTED, after_dot, dot_key, dot_of, timed_key};
@@ -136,14 +137,14 @@ impl Core {
 
     /// Whether a peer's object may be merged. The replica accepts an unknown write of a sealed actor only from a peer
     /// that has sealed the actor too, and never one of a retired actor.
-    pub(super) fn admits(&self, their_seal: DataId, mine: &Object, dots: &[Dot], theirs: &Object) -> bool {
+    pub(super) fn admits(&self, their_seal: DataId, mine: &Object, dots: &[Listed], theirs: &Object) -> bool {
         let (clock, sealed) = (&self.state.clock, self.state.sealed);
         let closed = clock.forgotten..if their_seal < sealed { sealed } else { clock.retired };
         let is_refused = |dot: Dot| closed.contains(&dot.actor) && !clock.lists(dot) && !mine.context.covers(dot);
         let seen = theirs.versions.iter().filter(|version| version.is_seen());
         !seen
             .map(|version| version.dot)
-            .chain(dots.iter().copied())
+            .chain(dots.iter().map(|(dot, _)| *dot))
             .any(is_refused)
     }
 
@@ -284,15 +285,17 @@ impl Core {
 
     pub(super) fn discard_page(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let limit = 8 * self.chores;
-        let (tasks, more_tasks) = step.records(Table::Tasks, (&[], &[]), limit, CHORE_BYTES)?;
-        tasks
-            .iter()
-            .for_each(|(task, _)| step.store.set(Table::Tasks, task, None));
+        let mut has_more = false;
+        for table in [Table::Tasks, Table::Marks] {
+            let (records, next) = step.records(table, (&[], &[]), limit, CHORE_BYTES)?;
+            records.iter().for_each(|(key, _)| step.store.set(table, key, None));
+            has_more |= next.is_some();
+        }
         let (objects, next) = step.records(Table::Objects, (&self.discard_from, &[]), limit, 8 * CHORE_BYTES)?;
         objects
             .iter()
             .for_each(|(key, _)| step.store.set(Table::Objects, key, None));
-        self.state.discarding = next.is_some() || more_tasks.is_some();
+        self.state.discarding = next.is_some() || has_more;
         self.discard_from = next.unwrap_or_default();
         (self.disk.dirty, self.last_round) = (true, None);
         Ok(())
@@ -301,7 +304,8 @@ impl Core {
     pub(super) fn has_chores(&self) -> bool {
         let has_garbage =
             self.state.swept != self.state.floor || self.next_task_ms <= self.peers_wall_ms().unwrap_or(0);
-        (self.state.ready && has_garbage) || self.state.has_unlisted || self.state.discarding
+        let sweeps_marks = matches!(self.mark_sweep, MarkSweep::At(_));
+        (self.state.ready && has_garbage) || sweeps_marks || self.state.has_unlisted || self.state.discarding
     }
 
     /// The lowest wall clock that the peers have reported. `None` if there are no peers.
@@ -314,7 +318,7 @@ impl Core {
     pub(super) fn collect(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         self.sweep(step, limit)?;
         // A value must have expired by the clocks of all replicas, so that one wrong clock destroys nothing.
-        let until_ms = self.peers_wall_ms().unwrap_or(u64::MAX).min(step.now.wall_ms);
+        let until_ms = self.peers_wall_ms().unwrap_or(u64::MAX).min(step.own_wall_ms);
         if !self.state.ready || self.next_task_ms > until_ms {
             return Ok(());
         }
@@ -419,8 +423,12 @@ impl Core {
         let mut loaded = self.load(step, key)?;
         let object = &mut loaded.object;
         let before = object.digest();
+        let is_expired = |version: &Version| version.value().is_some_and(|value| value.is_expired(wall_ms));
+        let expired = object.versions.iter().filter(|version| is_expired(version));
+        let expired: Vec<Request> = expired.filter_map(|version| version.request).collect();
         for version in &mut object.versions {
-            if version.value().is_some_and(|value| value.is_expired(wall_ms)) {
+            // A later copy of a value expires with the first one.
+            if is_expired(version) || version.request.is_some_and(|request| expired.contains(&request)) {
                 version.content = Content::Deleted(Tombstone::default());
             }
         }
@@ -442,10 +450,7 @@ impl Core {
             return Ok(());
         }
         self.save(step, key, &mut loaded);
-        if let Some(dot) = written {
-            self.replicate(key, vec![dot], loaded.record);
-        }
-        Ok(())
+        written.map_or(Ok(()), |dot| self.replicate(step, key, &[dot], &loaded))
     }
 
     /// Deletes hidden data by a write. Replicas could diverge if each only dropped it, because another replica may have
@@ -454,10 +459,19 @@ impl Core {
         if self.options.conflicts == Conflicts::Counter {
             return self.delete_all(object, 0);
         }
+        let before: Vec<Request> = object.requests().collect();
         object
             .versions
             .retain(|version| version.dot == winner || !version.is_seen());
-        self.add_version(object, 0, Content::Deleted(Tombstone::default()))
+        let losers = before
+            .into_iter()
+            .filter(|one| object.requests().all(|kept| kept != *one));
+        let version = Version {
+            marks: losers.map(Mark::replaced).collect(),
+            ..Version::new(self.next_dot(), 0, Content::Deleted(Tombstone::default()))
+        };
+        object.add(version);
+        self.last_dot
     }
 }
 

@@ -1,6 +1,7 @@
 //! The causal context that clients carry from a read or write to their next write.
 
 use super::codec::{Decoder, Encode, mix_bytes};
+use super::marks::Request;
 use super::object::{Object, Version};
 use bytes::Bytes;
 use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector};
@@ -8,6 +9,9 @@ use fulcrum_types::{DataId, Dot, GroupId, MAX_SIBLINGS, VersionVector};
 /// The first byte of a context.
 const FORMAT: u64 = 1;
 const CHECKSUM_BYTES: usize = 4;
+/// A context names at most this many requests. A write is rejected if its context would leave the object with more
+/// actors or more unseen siblings. The limit keeps forged contexts from growing an object without end.
+pub(super) const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
 
 /// The writes of one key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,7 +23,7 @@ pub(super) struct Context {
     /// Siblings that `seen` covers although the client has not seen them. Sorted.
     pub except: Vec<Dot>,
     /// The requests that wrote the values. A retry can have stored a second copy of a value under another dot.
-    pub requests: Vec<u64>,
+    pub requests: Vec<Request>,
     /// The timeline of the group. The encoding omits the first one.
     pub timeline: DataId,
 }
@@ -44,10 +48,9 @@ impl Context {
                 continue;
             }
             context.newest_ms = context.newest_ms.max(version.written_at_ms);
-            let request = version.value().map(|value| value.request);
-            context.requests.extend(request.filter(|request| *request != 0));
+            context.requests.extend(version.request);
         }
-        context.requests.truncate(MAX_SIBLINGS);
+        context.requests.truncate(MAX_CONTEXT_ENTRIES);
         context
     }
 
@@ -79,7 +82,7 @@ impl Context {
         out.number(self.newest_ms);
         out.vector(&self.seen);
         out.dots(&self.except);
-        out.list(&self.requests, |out, request| out.fixed(*request));
+        out.list(&self.requests, |out, request| request.write(out));
         if self.timeline > DataId::ZERO {
             out.era(self.timeline);
         }
@@ -103,7 +106,9 @@ impl Context {
                 newest_ms: from.number()?,
                 seen: from.vector()?,
                 except: from.dots()?,
-                requests: from.list(Decoder::fixed)?,
+                requests: from
+                    .list(Request::read)
+                    .filter(|all| all.len() <= MAX_CONTEXT_ENTRIES)?,
                 timeline: if from.is_done() { DataId::ZERO } else { from.era()? },
             })
         })?;
@@ -123,12 +128,6 @@ pub fn context_entries(context: &[u8]) -> Option<usize> {
         return Some(0);
     }
     Some(read_unchecked(context)?.seen.actors().count())
-}
-
-/// Whether a client's context names a sibling that its response did not return.
-#[must_use]
-pub fn context_lacks_sibling(context: &[u8]) -> bool {
-    read_unchecked(context).is_some_and(|context| !context.except.is_empty())
 }
 
 fn read_unchecked(context: &[u8]) -> Option<Context> {

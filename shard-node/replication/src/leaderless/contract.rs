@@ -37,6 +37,8 @@ pub struct Options {
     pub catch_up_within: Duration,
     /// The group gives up the last writes of a removed replica if it receives none of them for this long.
     pub hand_over_within: Duration,
+    /// A replica recognises the attempts of a write for at least this long.
+    pub remember_for: Duration,
     /// Interval between two scrubs.
     pub scrub_every: Duration,
     /// Approximate size of one page of a repair, a full copy or a scrub, in bytes.
@@ -63,6 +65,7 @@ impl Options {
             silent_after: Duration::from_secs(1),
             catch_up_within: Duration::from_millis(500),
             hand_over_within: Duration::from_secs(60),
+            remember_for: Duration::from_secs(120),
             scrub_every: Duration::from_secs(24 * 3600),
             page_bytes: 256 * 1024,
             waiting_max: 10_000,
@@ -97,6 +100,8 @@ pub enum Table {
     Dots,
     /// Keys that need work later, such as the removal of an expired value.
     Tasks,
+    /// The recent [`super::Request`]s that were applied or replaced.
+    Marks,
 }
 
 /// The core cannot continue. The runner must stop the replica.

@@ -1,8 +1,8 @@
 //! Full copies, for a replica that lacks writes below the floor of a peer. The dot index no longer has those writes.
 //!
-//! The replica merges all objects of one peer, page by page. A key that a page lacks counts as an empty object under
-//! the peer's floor, so the copy also removes values that were deleted meanwhile. At the end, the replica takes over
-//! the floor of the first page, and repairs the rest through the dot index.
+//! The replica copies the marks of one peer and then merges all its objects, page by page. A key that a page lacks
+//! counts as an empty object under the peer's floor, so the copy also removes values that were deleted meanwhile. At
+//! the end, the replica takes over the floor of the first page, and repairs the rest through the dot index.
 
 use super::contract::{Fault, Table};
 use super::core::{Core, Step};
@@ -29,6 +29,8 @@ pub(super) struct Transfer {
 
 #[derive(Debug, Default)]
 struct FullCopy {
+    /// The marks are copied, and `next` is the key of an object.
+    has_marks: bool,
     /// The first key that is not copied yet.
     next: Bytes,
     /// The floor of the first page.
@@ -56,7 +58,7 @@ impl Core {
     /// That floor, if the copy has passed `key`. It keeps a late message from adding a value that was deleted.
     pub(super) fn copied_floor(&self, key: &[u8]) -> Option<&VersionVector> {
         let copy = self.transfer.as_ref()?.copy.as_ref()?;
-        copy.floor.as_ref().filter(|_| key < &copy.next[..])
+        copy.floor.as_ref().filter(|_| copy.has_marks && key < &copy.next[..])
     }
 
     /// Whether the store can hold a part of a full copy. The clock does not list those writes.
@@ -100,6 +102,7 @@ impl Core {
             max_bytes: self.options.page_bytes,
             checksum: None,
             is_repair: true,
+            wants_marks: !copy.has_marks,
         };
         self.counts.repair_bytes += self.post_when_durable(from, &Body::Fetch(fetch));
         let (sent, copy) = (now, Some(copy));
@@ -128,8 +131,14 @@ impl Core {
 
     pub(super) fn on_fetch(&mut self, step: &mut Step<'_>, from: NodeId, fetch: &Fetch) -> Result<(), Fault> {
         let (range, max_bytes) = ((&fetch.start[..], &fetch.end[..]), fetch.max_bytes.min(MAX_PAGE_BYTES));
-        let (mut records, next) = step.records(Table::Objects, range, fetch.limit, max_bytes)?;
-        let is_equal = fetch.checksum.is_some() && next.is_none() && fetch.checksum == Some(checksum(&records)?);
+        let table = if fetch.wants_marks {
+            Table::Marks
+        } else {
+            Table::Objects
+        };
+        let (mut records, next) = step.records(table, range, fetch.limit, max_bytes)?;
+        let compares = fetch.checksum.is_some() && !fetch.wants_marks && next.is_none();
+        let is_equal = compares && fetch.checksum == Some(checksum(&records)?);
         records.retain(|_| !is_equal);
         let entry = |(key, object)| Entry::new(key, object);
         let page = Page {
@@ -177,6 +186,17 @@ impl Core {
             self.peer(from).ahead.clear();
             return Ok(());
         };
+        if !copy.has_marks {
+            self.copy_marks(step, &page.objects.entries, &floor)?;
+            self.continue_copy(
+                now,
+                from,
+                floor,
+                page.next.is_none(),
+                page.next.clone().unwrap_or_default(),
+            );
+            return Ok(());
+        }
         let (entries, next) = Self::with_absent_keys(step, (&copy.next, &[]), page)?;
         self.state.copying.merge(&floor);
         for entry in &entries {
@@ -192,9 +212,23 @@ impl Core {
             self.tick_transfer(now);
             return Ok(());
         };
-        let (id, floor, attempts) = (self.next_id(), Some(floor), 0);
-        self.fetch_page(now, from, id, FullCopy { next, floor, attempts });
+        self.continue_copy(now, from, floor, true, next);
         Ok(())
+    }
+
+    fn continue_copy(&mut self, now: Mono, from: NodeId, floor: VersionVector, has_marks: bool, next: Bytes) {
+        let (id, floor, attempts) = (self.next_id(), Some(floor), 0);
+        self.fetch_page(
+            now,
+            from,
+            id,
+            FullCopy {
+                has_marks,
+                next,
+                floor,
+                attempts,
+            },
+        );
     }
 
     /// The entries of a page of `range`, and an empty entry for each local key that the page lacks. Also returns the

@@ -1,11 +1,13 @@
 //! The state of a leaderless replica, and its step function.
 
+use super::attempts::Attempt;
 use super::clock::Clock;
 use super::codec::{Decoder, mix};
 use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Table, Totals};
 use super::copy::Transfer;
+use super::marks::MarkSweep;
 use super::membership::Joining;
-use super::message::{Body, Header, Membership};
+use super::message::{Body, Header, Listed, Membership};
 use super::peers::Peer;
 use super::reads::PendingRead;
 use super::records::{STATE_KEY, State};
@@ -18,7 +20,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The time, the store and the effects of one step.
 pub(super) struct Step<'a> {
+    /// Its wall time is the time of the group.
     pub now: Now,
+    pub own_wall_ms: u64,
+    /// The wall clocks of a majority are known to have passed this time.
+    pub passed_ms: u64,
     pub store: &'a mut dyn Store,
     pub effects: &'a mut Vec<Effect>,
 }
@@ -69,7 +75,9 @@ pub struct Core {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) joining: Joining,
     /// New entries of the dot index. The next flush stores them.
-    pub(super) unindexed: Vec<(Dot, Bytes)>,
+    pub(super) unindexed: Vec<(Listed, Bytes)>,
+    /// Writes that wait for an inquiry.
+    pub(super) attempts: BTreeMap<u64, Attempt>,
     pub(super) writes: Writes,
     pub(super) reads: BTreeMap<u64, PendingRead>,
     /// Reads that wait only for a write to the disk.
@@ -84,6 +92,7 @@ pub struct Core {
     pub(super) chores: usize,
     /// No timed task is due before this wall clock reading.
     pub(super) next_task_ms: u64,
+    pub(super) mark_sweep: MarkSweep,
     pub(super) counts: Counts,
     #[cfg(feature = "planted-bugs")]
     pub(super) bug: Option<super::planted::Bug>,
@@ -114,6 +123,7 @@ impl Core {
             peers: BTreeMap::new(),
             joining: Joining::new(now.mono),
             unindexed: Vec::new(),
+            attempts: BTreeMap::new(),
             writes: Writes::new(incarnation >> 24),
             reads: BTreeMap::new(),
             reads_after: Vec::new(),
@@ -123,6 +133,7 @@ impl Core {
             discard_from: Bytes::new(),
             chores: Self::CHORES_PER_TICK,
             next_task_ms: 0,
+            mark_sweep: MarkSweep::Ended(now.mono),
             counts: Counts::default(),
             #[cfg(feature = "planted-bugs")]
             bug: None,
@@ -152,7 +163,7 @@ impl Core {
         store: &mut dyn Store,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Fault> {
-        let step = &mut Step { now, store, effects };
+        let step = &mut self.begin_step(now, store, effects);
         match input {
             Input::Tick => self.tick(step),
             Input::Flush => self.flush(step),
@@ -172,7 +183,7 @@ impl Core {
                 Ok(())
             }
             Input::Message { from, message } => self.receive(step, from, &message),
-            Input::Write { id, requests, deadline } => self.write(step, id, &requests, deadline),
+            Input::Write { id, requests, deadline } => self.write(step, id, requests, deadline),
             Input::Read { id, request, deadline } => self.read(step, id, request, deadline),
         }
     }
@@ -243,7 +254,7 @@ impl Core {
     }
 
     pub(super) fn waiting(&self) -> usize {
-        self.writes.waiting + self.reads.len()
+        self.attempts.len() + self.writes.waiting + self.reads.len()
     }
 
     pub(super) fn next_id(&mut self) -> u64 {
@@ -252,6 +263,7 @@ impl Core {
     }
 
     fn tick(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
+        self.tick_attempts(step)?;
         self.tick_writes(step);
         self.tick_reads(step)?;
         self.tick_membership(step);
@@ -260,12 +272,14 @@ impl Core {
         }
         self.tick_repair(step)?;
         self.tick_scrub(step)?;
+        self.sweep_marks(step, self.chores)?;
         self.collect(step, self.chores)
     }
 
     fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         if self.disk.dirty {
             self.sweep(step, Self::CHORES_PER_FLUSH)?;
+            self.sweep_marks(step, Self::CHORES_PER_FLUSH)?;
         }
         self.close_batch(step.now.mono);
         if self.disk.dirty {
@@ -341,6 +355,8 @@ impl Core {
             Body::Got(page) => return self.on_got(step, from, header, &page),
             Body::Fetch(fetch) => return self.on_fetch(step, from, &fetch),
             Body::Fetched(page) => return self.on_fetched(step, from, header, &page),
+            Body::Inquire { id, marks } => return self.on_inquire(step, from, id, marks),
+            Body::Known(known) => return self.on_known(step, from, header, &known),
             Body::Probe(probe) => self.on_probe(step, from, probe),
             Body::Report(report) => self.on_report(step, from, report),
             Body::Pull { id, clock } => return self.on_pull(step, from, id, &clock),

@@ -31,7 +31,11 @@ pub(super) fn visible(object: &Object, put: Option<Imported>) -> Option<Imported
         written_at_ms: object.newest_ms(),
         expires_at_ms: 0,
     };
-    Some(Imported { sibling, origin: None })
+    Some(Imported {
+        sibling,
+        origin: None,
+        request: None,
+    })
 }
 
 /// The versions that count, each with what it adds.

@@ -126,6 +126,7 @@ impl Core {
     /// The replica may lack acknowledged writes. It stops counting until it has taken over the data again.
     pub(super) fn start_joining(&mut self, now: Mono) {
         self.state.ready = false;
+        self.cancel_attempts();
         self.disk.dirty = true;
         self.joining.since = now;
         self.joining.write = self.disk.barrier();

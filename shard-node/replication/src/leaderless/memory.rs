@@ -10,7 +10,7 @@ use std::ops::Bound;
 /// A [`Store`] in memory. A clone is a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryStore {
-    tables: [BTreeMap<Vec<u8>, Bytes>; 4],
+    tables: [BTreeMap<Vec<u8>, Bytes>; 5],
 }
 
 impl MemoryStore {

@@ -2,9 +2,13 @@
 
 use super::clock::Clock;
 use super::codec::{Decoder, Encode};
+use super::marks::Mark;
 use super::timeline::Timelines;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, DataId, Dot, Member, Mono, NodeId, VersionVector};
+
+/// Maximum size of an encoded mark.
+const MARK_BYTES: usize = 19;
 
 /// The replicas of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,25 +86,40 @@ pub(super) struct Responder {
     pub ready: bool,
 }
 
-/// The object of one key.
+/// A write as clock and dot index list it: its dot and its marks.
+pub(super) type Listed = (Dot, Vec<Mark>);
+
+/// The object of one key. The key is empty for writes that only import marks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub key: Bytes,
     /// Writes of this key that the recipient has seen once it has merged the object.
-    pub dots: Vec<Dot>,
+    pub dots: Vec<Listed>,
+    /// Further marks of this key, whose effects the object shows.
+    pub marks: Vec<Mark>,
     /// The encoded object. Empty if the key has no record.
     pub object: Bytes,
 }
 
 impl Entry {
     pub(super) fn new(key: Bytes, object: Bytes) -> Self {
-        let dots = Vec::new();
-        Self { key, dots, object }
+        let (dots, marks) = (Vec::new(), Vec::new());
+        Self {
+            key,
+            dots,
+            marks,
+            object,
+        }
     }
 
     pub(super) fn size(&self) -> usize {
-        self.key.len() + self.object.len() + 4 * self.dots.len() + 16
+        let dots: usize = self.dots.iter().map(listed_size).sum();
+        self.key.len() + self.object.len() + dots + MARK_BYTES * self.marks.len() + 16
     }
+}
+
+pub(super) fn listed_size((_, marks): &Listed) -> usize {
+    4 + MARK_BYTES * marks.len()
 }
 
 /// Objects, with the floor that their sender had when it read them.
@@ -142,6 +161,8 @@ pub(super) struct Fetch {
     /// The page stays empty if the whole range has this checksum.
     pub checksum: Option<u64>,
     pub is_repair: bool,
+    /// Asks for the records of marks instead.
+    pub wants_marks: bool,
 }
 
 /// Answers a get or a [`Fetch`].
@@ -157,6 +178,17 @@ pub(super) struct Page {
     pub next: Option<Bytes>,
     /// The range has the checksum that the request stated.
     pub is_equal: bool,
+}
+
+/// Answers an inquiry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Known {
+    pub id: u64,
+    pub responder: Responder,
+    /// One entry for each mark that the sender has.
+    pub objects: Objects,
+    /// All entries have fitted.
+    pub is_complete: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,6 +224,12 @@ pub(super) enum Body {
         id: u64,
         objects: Objects,
     },
+    /// Asks which of these marks the recipient has. Each mark follows its key.
+    Inquire {
+        id: u64,
+        marks: Vec<(Bytes, Mark)>,
+    },
+    Known(Known),
 }
 
 impl Body {
@@ -232,6 +270,21 @@ impl Body {
                 out.number(*id);
                 write_objects(&mut out, objects);
             }
+            Body::Inquire { id, marks } => {
+                out.number(10);
+                out.number(*id);
+                out.list(marks, |out, (key, mark)| {
+                    out.bytes(key);
+                    mark.write(out);
+                });
+            }
+            Body::Known(known) => {
+                out.number(11);
+                out.number(known.id);
+                write_responder(&mut out, known.responder);
+                write_objects(&mut out, &known.objects);
+                out.flag(known.is_complete);
+            }
         }
         out.into()
     }
@@ -264,6 +317,16 @@ impl Body {
                 id: from.number()?,
                 objects: read_objects(from)?,
             },
+            10 => Body::Inquire {
+                id: from.number()?,
+                marks: from.list(|from| Some((from.bytes()?, Mark::read(from)?)))?,
+            },
+            11 => Body::Known(Known {
+                id: from.number()?,
+                responder: read_responder(from)?,
+                objects: read_objects(from)?,
+                is_complete: from.flag()?,
+            }),
             _ => return None,
         })
     }
@@ -288,7 +351,9 @@ fn write_objects(out: &mut Vec<u8>, objects: &Objects) {
     out.vector(&objects.floor);
     out.list(&objects.entries, |out, entry| {
         out.bytes(&entry.key);
-        out.dots(&entry.dots);
+        out.dots(&Vec::from_iter(entry.dots.iter().map(|(dot, _)| *dot)));
+        entry.dots.iter().for_each(|(_, marks)| Mark::write_all(out, marks));
+        Mark::write_all(out, &entry.marks);
         out.bytes(&entry.object);
     });
 }
@@ -296,9 +361,13 @@ fn write_objects(out: &mut Vec<u8>, objects: &Objects) {
 fn read_objects(from: &mut Decoder<'_>) -> Option<Objects> {
     let floor = from.vector()?;
     let entries = from.list(|from| {
+        let (key, dots) = (from.bytes()?, from.dots()?.into_iter());
         Some(Entry {
-            key: from.bytes()?,
-            dots: from.dots()?,
+            key,
+            dots: dots
+                .map(|dot| Some((dot, from.list(Mark::read)?)))
+                .collect::<Option<_>>()?,
+            marks: from.list(Mark::read)?,
             object: from.bytes()?,
         })
     })?;
@@ -314,6 +383,7 @@ fn write_fetch(out: &mut Vec<u8>, tag: u64, fetch: &Fetch) {
     out.count(fetch.max_bytes);
     out.optional(fetch.checksum, Encode::fixed);
     out.flag(fetch.is_repair);
+    out.flag(fetch.wants_marks);
 }
 
 fn read_fetch(from: &mut Decoder<'_>) -> Option<Fetch> {
@@ -325,6 +395,7 @@ fn read_fetch(from: &mut Decoder<'_>) -> Option<Fetch> {
         max_bytes: from.count()?,
         checksum: from.optional(Decoder::fixed)?,
         is_repair: from.flag()?,
+        wants_marks: from.flag()?,
     })
 }
 

@@ -13,7 +13,9 @@
 //! - `contract` - inputs, effects, options and status.
 //! - `object`, `counter`, `context` and `clock` - the data, and how it merges.
 //! - `core`, `peers` and `records` - the step function, outgoing messages, and the stored state.
-//! - `writes` and `reads` - requests of clients.
+//! - `attempts`, `writes` and `reads` - requests of clients.
+//! - `marks` - how all attempts of a write become one write.
+//! - `time` - how a group tolerates a wrong wall clock.
 //! - `membership` - which replicas count for a quorum.
 //! - `timeline` - how a group continues after all members have lost their data.
 //! - `repair`, `copy` and `scrub` - how replicas become equal.
@@ -23,6 +25,7 @@
 #[macro_use]
 pub mod planted;
 
+mod attempts;
 mod clock;
 mod codec;
 mod collect;
@@ -31,6 +34,7 @@ mod contract;
 mod copy;
 mod core;
 mod counter;
+mod marks;
 mod membership;
 mod memory;
 mod message;
@@ -43,12 +47,14 @@ mod rewrites;
 mod scrub;
 #[cfg(test)]
 mod tests;
+mod time;
 mod timeline;
 mod writes;
 
 pub use self::core::Core;
 pub use clock::Clock;
-pub use context::{context_entries, context_lacks_sibling};
+pub use context::context_entries;
 pub use contract::*;
+pub use marks::Request;
 pub use memory::MemoryStore;
 pub use object::{Imported, Object};

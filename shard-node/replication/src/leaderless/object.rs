@@ -6,6 +6,7 @@
 
 use super::codec::{Decoder, Encode, mix, mix_bytes};
 use super::counter;
+use super::marks::{Mark, Request};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector};
 
@@ -15,8 +16,6 @@ pub(super) struct Value {
     pub bytes: Bytes,
     /// 0 means never.
     pub expires_at_ms: u64,
-    /// Hash of the idempotency key, or 0. Values with the same hash are one sibling.
-    pub request: u64,
     /// The group that the value was moved from, and its dot there. A context of any other group says nothing about this
     /// dot, although its retired actors may cover it.
     pub origin: Option<(GroupId, Dot)>,
@@ -76,15 +75,25 @@ pub(super) struct Version {
     pub dot: Dot,
     pub written_at_ms: u64,
     pub content: Content,
+    /// Versions with the same request are copies of one write.
+    pub request: Option<Request>,
+    /// The marks that the write carries.
+    pub marks: Vec<Mark>,
 }
 
 impl Version {
-    pub(super) fn unseen(dot: Dot) -> Self {
+    pub(super) fn new(dot: Dot, written_at_ms: u64, content: Content) -> Self {
         Self {
             dot,
-            written_at_ms: 0,
-            content: Content::Unseen,
+            written_at_ms,
+            content,
+            request: None,
+            marks: Vec::new(),
         }
+    }
+
+    pub(super) fn unseen(dot: Dot) -> Self {
+        Self::new(dot, 0, Content::Unseen)
     }
 
     pub(super) fn value(&self) -> Option<&Value> {
@@ -110,6 +119,8 @@ pub struct Imported {
     pub sibling: Sibling,
     /// Its dot in the previous group. A context of that group replaces the value if it covers this dot.
     pub origin: Option<Dot>,
+    /// The request that wrote it.
+    pub request: Option<Request>,
 }
 
 /// The state of one key.
@@ -142,8 +153,11 @@ impl Object {
                 written_at_ms: version.written_at_ms,
                 expires_at_ms: value.expires_at_ms,
             };
-            let origin = Some(version.dot);
-            Some(Imported { sibling, origin })
+            Some(Imported {
+                sibling,
+                origin: Some(version.dot),
+                request: version.request,
+            })
         };
         match conflicts {
             Conflicts::Siblings => {
@@ -161,15 +175,25 @@ impl Object {
 
     /// The versions with a value, without the copies that retries have made.
     pub(super) fn distinct_values(&self) -> impl Iterator<Item = &Version> {
-        let request_of = |version: &Version| version.value().map(|value| value.request);
         self.versions.iter().enumerate().filter_map(move |(at, version)| {
-            let request = request_of(version)?;
-            let is_copy = request != 0
-                && self.versions[..at]
-                    .iter()
-                    .any(|other| request_of(other) == Some(request));
-            (!is_copy).then_some(version)
+            let is_original = |other: &Version| other.request == version.request && other.value().is_some();
+            let is_copy = version.request.is_some() && self.versions[..at].iter().any(is_original);
+            (version.value().is_some() && !is_copy).then_some(version)
         })
+    }
+
+    pub(super) fn requests(&self) -> impl Iterator<Item = Request> + '_ {
+        self.versions.iter().filter_map(|version| version.request)
+    }
+
+    /// Drops the bytes of all values, which can be large.
+    pub(super) fn without_bytes(mut self) -> Self {
+        for version in &mut self.versions {
+            if let Content::Value(value) = &mut version.content {
+                value.bytes = Bytes::new();
+            }
+        }
+        self
     }
 
     /// The version that counts under `last_writer_wins`. It can be a delete.
@@ -222,6 +246,10 @@ impl Object {
 
     pub(super) fn version(&self, dot: Dot) -> Option<&Version> {
         self.position(dot).ok().map(|at| &self.versions[at])
+    }
+
+    pub(super) fn version_mut(&mut self, dot: Dot) -> Option<&mut Version> {
+        self.position(dot).ok().map(|at| &mut self.versions[at])
     }
 
     fn position(&self, dot: Dot) -> Result<usize, usize> {
@@ -284,7 +312,7 @@ impl Object {
 
     /// Encodes the object. The context omits the entries that equal the dot of a version.
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.value_bytes() + 40 * self.versions.len() + 12 * self.context.len() + 2);
+        let mut out = Vec::with_capacity(self.value_bytes() + 80 * self.versions.len() + 12 * self.context.len() + 2);
         out.list(&self.versions, write_version);
         let entries = || self.context.iter().filter(|dot| self.version(*dot).is_none());
         out.count(entries().count());
@@ -305,13 +333,14 @@ impl Object {
 fn write_version(out: &mut Vec<u8>, version: &Version) {
     out.dot(version.dot);
     out.number(version.written_at_ms);
+    out.optional(version.request, |out, request| request.write(out));
+    Mark::write_all(out, &version.marks);
     out.number(version.content.tag());
     match &version.content {
         Content::Unseen => {}
         Content::Value(value) => {
             out.bytes(&value.bytes);
             out.number(value.expires_at_ms);
-            out.optional((value.request != 0).then_some(value.request), Encode::fixed);
             out.optional(value.origin, |out, (group, dot)| {
                 out.number(group.0);
                 out.dot(dot);
@@ -337,12 +366,12 @@ fn write_version(out: &mut Vec<u8>, version: &Version) {
 
 fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
     let (dot, written_at_ms) = (from.dot()?, from.number()?);
+    let (request, marks) = (from.optional(Request::read)?, from.list(Mark::read)?);
     let content = match from.number()? {
         0 => Content::Unseen,
         1 => Content::Value(Value {
             bytes: from.bytes()?,
             expires_at_ms: from.number()?,
-            request: from.optional(Decoder::fixed)?.unwrap_or(0),
             origin: from.optional(|from| Some((GroupId(from.number()?), from.dot()?)))?,
         }),
         2 => Content::Total {
@@ -363,5 +392,7 @@ fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
         dot,
         written_at_ms,
         content,
+        request,
+        marks,
     })
 }

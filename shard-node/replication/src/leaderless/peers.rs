@@ -3,6 +3,7 @@
 use super::contract::{Effect, Message, PeerStatus};
 use super::core::{Core, Step};
 use super::message::{Body, Entry, Header, Objects, Report, Responder};
+use super::time::Reading;
 use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, Mono, NodeId};
 use std::collections::VecDeque;
@@ -27,6 +28,7 @@ pub(super) struct Peer {
     /// The incarnation that sent the peer's last probe.
     pub incarnation: u64,
     pub probed: Option<Mono>,
+    pub reading: Option<Reading>,
     /// Reports with writes that this replica lacks, oldest first.
     pub ahead: VecDeque<Report>,
     /// The newest report whose writes this replica has.
@@ -93,6 +95,14 @@ fn split_by_size<T>(items: Vec<T>, size_of: impl Fn(&T) -> usize) -> Vec<Vec<T>>
 impl Core {
     pub(super) fn peer(&mut self, node: NodeId) -> &mut Peer {
         self.peers.entry(node).or_default()
+    }
+
+    /// Asks all members, so that a dead one causes no pause.
+    pub(super) fn ask_members(&mut self, now: Mono, body: &Bytes) {
+        let members = self.state.membership.in_sync.iter();
+        for member in members.filter(|member| member.node != self.options.node) {
+            self.peers.entry(member.node).or_default().ask(now, body.clone());
+        }
     }
 
     pub(super) fn responder(&self) -> Responder {

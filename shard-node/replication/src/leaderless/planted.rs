@@ -37,4 +37,6 @@ crate::ordered::planted::bugs! {
     SmallQuorumInChange,
     /// A replica retires actors without having the writes that its peers have of them.
     RetireEarly,
+    /// Replicas store no marks, so a late attempt of a replaced write is a new write.
+    ForgetRequests,
 }

@@ -3,18 +3,20 @@
 //! A read therefore repairs the replica that serves it. The replica also sends the merged object to each peer that
 //! returned less. A response waits until its writes are durable here, so that a session never sees a write vanish.
 
+use super::attempts::invalid;
 use super::collect::last_dot_below;
 use super::contract::{Effect, Fault, Reply, RequestId, Table};
 use super::core::{Core, Step};
+use super::marks::{Inquiry, Mark};
 use super::message::{Body, Entry, Fetch, Header, Objects, Page};
-use super::object::Object;
+use super::object::{Object, Version};
 use super::records::decode_stored;
-use super::writes::invalid;
 use bytes::Bytes;
 use fulcrum_types::{
-    Answer, Dot, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings,
+    Answer, Conflicts, Dot, Level, Mode, Mono, NodeId, Now, Query, QuorumReceipt, ReadRequest, RequestError, Siblings,
     StalenessBasis, VersionVector, WriteId,
 };
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Maximum size of the objects that a get of several keys returns.
@@ -36,6 +38,8 @@ struct Draft {
     fresh_at: Option<Mono>,
     /// The store covered the session's clock at that moment.
     covers_session: bool,
+    /// The marks that would show a version of the response to be a copy of a replaced request.
+    doubts: BTreeSet<(Bytes, Mark)>,
 }
 
 /// A read that waits for peers or for the disk.
@@ -60,10 +64,13 @@ pub(super) struct PendingRead {
     /// The writes that the response depends on.
     clock: VersionVector,
     /// The siblings that the last draft names in its contexts, but lacks. They may have replaced a write which the read
-    /// must not miss, so such a draft proves neither a bound nor a session.
+    /// must not miss, so such a draft needs the responses of a complete quorum.
     missing: Vec<Dot>,
     /// The siblings that were missing when the replica began to ask its peers.
     sought: Vec<Dot>,
+    /// The doubts of the next draft.
+    doubts: BTreeSet<(Bytes, Mark)>,
+    inquiry: Inquiry,
     draft: Option<Draft>,
 }
 
@@ -80,6 +87,7 @@ impl PendingRead {
 /// What a read needs next.
 enum Next {
     Peers,
+    Inquiry,
     Disk(WriteId),
     Done(Result<Reply, RequestError>),
 }
@@ -106,6 +114,8 @@ impl Core {
             clock: VersionVector::new(),
             missing: Vec::new(),
             sought: Vec::new(),
+            doubts: BTreeSet::new(),
+            inquiry: Inquiry::default(),
             draft: None,
         };
         if let Err(error) = self.admit(step.now.mono, deadline, 1) {
@@ -139,6 +149,12 @@ impl Core {
                 return Ok(());
             }
             Next::Disk(write) => self.reads_after.push((write, id)),
+            Next::Inquiry => {
+                if read.inquiry.asked.is_none() {
+                    (id, read.rounds) = (self.next_id(), read.rounds + 1);
+                }
+                self.inquire(step, id, &mut read.inquiry)?;
+            }
             Next::Peers if read.asked.is_some_and(|at| now.since(at) < self.options.retry_after) => {}
             Next::Peers => {
                 if read.asked.is_none() {
@@ -186,11 +202,47 @@ impl Core {
                     None => continue,
                 },
             };
+            if self.needs_inquiry(read, &draft) {
+                read.draft = Some(draft);
+                return Ok(Next::Inquiry);
+            }
             if draft.after <= self.disk.persisted {
                 return Ok(Next::Done(Ok(self.reply_to(now, read, draft, required))));
             }
             return Ok(Next::Disk(read.draft.insert(draft).after));
         }
+    }
+
+    /// Whether a peer that has answered may know that a version of the draft was replaced under another dot.
+    fn needs_inquiry(&self, read: &mut PendingRead, draft: &Draft) -> bool {
+        if draft.doubts.is_empty() || read.responders.is_empty() {
+            return false;
+        }
+        if !draft.doubts.is_subset(&read.inquiry.marks) {
+            read.inquiry = Inquiry::default();
+            read.inquiry.marks.clone_from(&draft.doubts);
+        }
+        let answered = &read.inquiry.responders;
+        let is_awaited = |node: &NodeId| !answered.contains(node) && self.is_reachable(*node);
+        answered.len() < read.responders.len() || read.responders.iter().any(is_awaited)
+    }
+
+    /// Continues a read after a response to its inquiry.
+    pub(super) fn resume_inquiring_read(
+        &mut self,
+        step: &mut Step<'_>,
+        id: u64,
+        responder: Option<NodeId>,
+        has_marks: bool,
+    ) -> Result<(), Fault> {
+        let Some(mut read) = self.reads.remove(&id) else {
+            return Ok(());
+        };
+        if has_marks {
+            (read.draft, read.missing) = (None, Vec::new());
+        }
+        read.inquiry.count(responder);
+        self.advance(step, id, read)
     }
 
     /// The number of replicas that the read's level requires, or `None` while it must wait for more of them.
@@ -210,7 +262,7 @@ impl Core {
                 let mode = Mode::Leaderless;
                 return Err(RequestError::IllegalLevel { level, mode });
             }
-            Level::Eventual => (asked, true),
+            Level::Eventual => (asked, !read.lacks_sibling() || self.is_complete(read)),
             Level::Session => {
                 read.draft.take_if(|draft| !draft.covers_session);
                 let is_covered = read.draft.is_some() || self.covers_session(read);
@@ -328,12 +380,13 @@ impl Core {
             after: if is_durable { WriteId::ZERO } else { self.disk.barrier() },
             fresh_at: self.fresh_at(now).filter(|_| !read.lacks_sibling()),
             covers_session: self.covers_session(read),
+            doubts: std::mem::take(&mut read.doubts),
         }
     }
 
     fn answer_get(&self, step: &Step<'_>, read: &mut PendingRead, objects: &[(Bytes, Object)]) -> Answer {
         read.missing = objects.iter().flat_map(|(_, object)| object.unseen()).collect();
-        let shown = |(key, object): &(Bytes, Object)| self.show(key, object, step.now.wall_ms, &mut read.clock);
+        let shown = |(key, object): &(Bytes, Object)| self.show(step, key, object, &mut read.clock, &mut read.doubts);
         Answer::Objects(objects.iter().map(shown).collect())
     }
 
@@ -365,7 +418,7 @@ impl Core {
             }
             let object = decode_stored(&record)?;
             read.missing.extend(object.unseen());
-            let siblings = self.show(&key, &object, step.now.wall_ms, &mut read.clock);
+            let siblings = self.show(step, &key, &object, &mut read.clock, &mut read.doubts);
             if !siblings.values.is_empty() {
                 rows.push((key, siblings));
             }
@@ -381,19 +434,35 @@ impl Core {
     }
 
     /// What a client sees of an object. Adds the dots of its versions to `clock`.
-    fn show(&self, key: &[u8], object: &Object, wall_ms: u64, clock: &mut VersionVector) -> Siblings {
+    fn show(
+        &self,
+        step: &Step<'_>,
+        key: &Bytes,
+        object: &Object,
+        clock: &mut VersionVector,
+        doubts: &mut BTreeSet<(Bytes, Mark)>,
+    ) -> Siblings {
         if object.is_empty() {
             return Siblings::default();
         }
         let seen = object.versions.iter().filter(|version| version.is_seen());
         seen.for_each(|version| clock.observe(version.dot));
+        doubts.extend(
+            self.doubted(object)
+                .map(|(_, request)| (key.clone(), Mark::replaced(request))),
+        );
+        // The context must not replace a sibling that only this replica's clock hides from the client.
+        let (conflicts, wall_ms) = (self.options.conflicts, step.now.wall_ms);
+        let is_hidden = |version: &Version| {
+            let value = version.value().filter(|_| conflicts == Conflicts::Siblings);
+            value.is_some_and(|value| value.is_expired(wall_ms) && !value.is_expired(step.passed_ms))
+        };
         Siblings {
-            values: object.values(self.options.conflicts, wall_ms),
-            context: self.context_for(key, object, |_| false),
+            values: object.values(conflicts, wall_ms),
+            context: self.context_for(object, is_hidden).encode(key),
         }
     }
 
-    /// Asks all members, so that a dead one causes no pause.
     fn ask_peers(
         &mut self,
         step: &mut Step<'_>,
@@ -430,22 +499,14 @@ impl Core {
                 max_bytes: *max_bytes as usize,
                 checksum: None,
                 is_repair: false,
+                wants_marks: false,
             }),
             Query::Current { .. } | Query::Changes(_) => return Ok(Err(no_log())),
         };
         if is_first_attempt {
             read.sought.extend(&read.missing);
         }
-        let body = body.encode();
-        for member in self
-            .state
-            .membership
-            .in_sync
-            .iter()
-            .filter(|member| member.node != self.options.node)
-        {
-            self.peers.entry(member.node).or_default().ask(now, body.clone());
-        }
+        self.ask_members(now, &body.encode());
         Ok(Ok(()))
     }
 

@@ -5,7 +5,8 @@ use super::codec::{Decoder, Encode};
 use super::collect::Garbage;
 use super::contract::{Fault, Table, Totals};
 use super::core::{Core, Step};
-use super::message::{Entry, Membership};
+use super::marks::Mark;
+use super::message::{Entry, Listed, Membership};
 use super::object::{Object, Version};
 use super::timeline::Timelines;
 use bytes::Bytes;
@@ -142,6 +143,16 @@ pub(super) fn dot_of(key: &[u8]) -> Option<Dot> {
 /// The first key of [`Table::Dots`] after all keys that start with `dot`.
 pub(super) fn after_dot(dot: Dot) -> Vec<u8> {
     [&dot_key(dot)[..], &[1]].concat()
+}
+
+/// Encodes what the dot index knows about a write.
+fn write_indexed(out: &mut Vec<u8>, key: &[u8], marks: &[Mark]) {
+    out.bytes(key);
+    Mark::write_all(out, marks);
+}
+
+pub(super) fn read_indexed(from: &mut Decoder<'_>) -> Option<(Bytes, Vec<Mark>)> {
+    Some((from.bytes()?, from.list(Mark::read)?))
 }
 
 pub(super) fn timed_key(at_ms: u64, key: &[u8]) -> Vec<u8> {
@@ -294,27 +305,38 @@ impl Core {
         Footprint { totals, expiry }
     }
 
-    /// Adds a write to the clock and to the dot index.
-    pub(super) fn list_dot(&mut self, dot: Dot, key: &Bytes) {
+    /// Adds a write to the clock and to the dot index, and stores its marks.
+    pub(super) fn list_dot(&mut self, step: &mut Step<'_>, dot: Dot, marks: &[Mark], key: &Bytes) -> Result<(), Fault> {
         if self.state.clock.contains(dot) {
-            return;
+            return Ok(());
         }
         self.state.clock.insert(dot.actor, (dot.counter, dot.counter));
-        self.unindexed.push((dot, key.clone()));
+        self.unindexed.push(((dot, marks.to_vec()), key.clone()));
         self.disk.dirty = true;
+        self.remember(step, Some(dot), marks)
+    }
+
+    /// Lists the writes of an entry, and stores all its marks.
+    pub(super) fn list_entry(&mut self, step: &mut Step<'_>, entry: &Entry) -> Result<(), Fault> {
+        for (dot, marks) in &entry.dots {
+            self.list_dot(step, *dot, marks, &entry.key)?;
+        }
+        self.remember(step, None, &entry.marks)
     }
 
     /// Stores the new entries of the dot index, with one record for each run of consecutive dots.
     pub(super) fn store_index(&mut self, step: &mut Step<'_>) {
-        self.unindexed.sort_unstable_by_key(|(dot, _)| *dot);
-        let is_next = |a: &(Dot, Bytes), b: &(Dot, Bytes)| a.0.actor == b.0.actor && a.0.counter == b.0.counter - 1;
+        self.unindexed.sort_unstable_by_key(|((dot, _), _)| *dot);
+        let is_next = |((a, _), _): &(Listed, Bytes), ((b, _), _): &(Listed, Bytes)| {
+            a.actor == b.actor && a.counter == b.counter - 1
+        };
         for run in self.unindexed.chunk_by(is_next).flat_map(|run| run.chunks(RUN_LENGTH)) {
-            let last = run[run.len() - 1].0;
+            let ((last, _), _) = run[run.len() - 1];
             if self.state.swept.covers(last) {
                 continue;
             }
-            let mut keys = Vec::with_capacity(run.iter().map(|(_, key)| key.len() + 2).sum::<usize>() + 2);
-            keys.list(run, |out, (_, key)| out.bytes(key));
+            let mut keys = Vec::with_capacity(run.iter().map(|(_, key)| key.len() + 16).sum::<usize>() + 2);
+            keys.list(run, |out, ((_, marks), key)| write_indexed(out, key, marks));
             step.store.set(Table::Dots, &dot_key(last), Some(keys.into()));
         }
         self.unindexed.clear();
@@ -337,8 +359,8 @@ impl Core {
         }
         let rescued = self.rescue_from_forged_context(&loaded.object, &theirs);
         let object = &mut loaded.object;
-        let is_new = |dot: &Dot| !object.context.covers(*dot) && !self.state.floor.covers(*dot);
-        let has_news = entry.dots.iter().any(is_new);
+        let is_new = |(dot, _): &Listed| !object.context.covers(*dot) && !self.state.floor.covers(*dot);
+        let has_news = !entry.key.is_empty() && entry.dots.iter().any(is_new);
         let counts_losers = self.options.conflicts == Conflicts::LastWriterWins;
         let losers = if counts_losers { object.losers() } else { 0 };
         let changed = object.merge(&self.state.floor, &theirs, sender.floor);
@@ -348,12 +370,13 @@ impl Core {
                 self.counts.dropped_writes += object.losers().saturating_sub(losers) as u64;
             }
             self.save(step, &entry.key, &mut loaded);
-            self.write_again(step, &entry.key, &mut loaded, rescued);
+            self.write_again(step, &entry.key, &mut loaded, rescued)?;
         }
-        entry.dots.iter().for_each(|dot| self.list_dot(*dot, &entry.key));
+        self.list_entry(step, entry)?;
         for version in theirs.versions.iter().filter(|version| changed && version.is_seen()) {
-            self.list_version(step, version.dot, &entry.key);
+            self.list_version(step, version, &entry.key)?;
         }
+        self.drop_copies(step, &entry.key, &mut loaded)?;
         Ok(Some(Merged {
             changed,
             sender_differs: loaded.object.digest() != their_digest,
@@ -363,26 +386,29 @@ impl Core {
 
     /// Lists the dot of a version that has arrived out of order. Without that, the version would never reach the other
     /// replicas if its actor is lost. A long repair would fragment the clock, so it postpones most of these dots.
-    fn list_version(&mut self, step: &mut Step<'_>, dot: Dot, key: &Bytes) {
-        let clock = &self.state.clock;
-        if clock.contains(dot) || self.copy_floor().is_some_and(|floor| floor.covers(dot)) {
-            return;
+    fn list_version(&mut self, step: &mut Step<'_>, version: &Version, key: &Bytes) -> Result<(), Fault> {
+        let (clock, Version { dot, marks, .. }) = (&self.state.clock, version);
+        if clock.contains(*dot) || self.copy_floor().is_some_and(|floor| floor.covers(*dot)) {
+            return Ok(());
         }
-        if clock.is_next(dot) || clock.ranges() < self.options.page_bytes / 1024 {
-            return self.list_dot(dot, key);
+        if clock.is_next(*dot) || clock.ranges() < self.options.page_bytes / 1024 {
+            return self.list_dot(step, *dot, marks, key);
         }
-        let task = [&[UNLISTED][..], &dot_key(dot)].concat();
-        step.store.set(Table::Tasks, &task, Some(key.clone()));
+        let (task, mut record) = ([&[UNLISTED][..], &dot_key(*dot)].concat(), Vec::new());
+        write_indexed(&mut record, key, marks);
+        step.store.set(Table::Tasks, &task, Some(record.into()));
         self.state.has_unlisted = true;
+        self.remember(step, None, marks)
     }
 
     /// Lists postponed dots.
     pub(super) fn list_postponed(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         let (tasks, next) = step.records(Table::Tasks, (&[UNLISTED], &[]), limit, usize::MAX)?;
-        for (task, key) in tasks {
+        for (task, record) in tasks {
+            let (key, marks) = Decoder::whole(&record, read_indexed).ok_or(Fault::Damaged(Table::Tasks))?;
             let dot = task.get(1..).and_then(dot_of).ok_or(Fault::Damaged(Table::Tasks))?;
             step.store.set(Table::Tasks, &task, None);
-            self.list_dot(dot, &key);
+            self.list_dot(step, dot, &marks, &key)?;
         }
         self.state.has_unlisted = next.is_some();
         self.disk.dirty = true;

@@ -9,8 +9,9 @@ use super::codec::Decoder;
 use super::contract::{Fault, Table};
 use super::copy::Transfer;
 use super::core::{Core, Step};
-use super::message::{Body, Entry, Header, Objects, Probe, Report};
-use super::records::{DOT_BYTES, RUN_LENGTH, after_dot, dot_key, dot_of};
+use super::message::{Body, Entry, Header, Listed, Objects, Probe, Report, listed_size};
+use super::records::{DOT_BYTES, RUN_LENGTH, after_dot, dot_key, dot_of, read_indexed};
+use super::time::Reading;
 use bytes::Bytes;
 use fulcrum_types::{DataId, Dot, Mono, NodeId};
 use std::collections::BTreeMap;
@@ -111,7 +112,7 @@ impl Core {
         let report = Report {
             probe,
             responder: self.responder(),
-            wall_ms: step.now.wall_ms,
+            wall_ms: step.own_wall_ms,
             actor: self.last_dot.actor,
             sealed: self.reported_seal(),
             floor: state.floor.clone(),
@@ -133,6 +134,11 @@ impl Core {
         {
             return;
         }
+        peer.reading = Some(Reading {
+            wall_ms: report.wall_ms,
+            asked: report.probe.sent,
+            received: step.now.mono,
+        });
         if !self.is_removed() && self.has_given_up_writes(&report) {
             if self.is_in_sync(from) {
                 self.discard(step, report.clock.retired);
@@ -228,23 +234,19 @@ impl Core {
         let mut entries: BTreeMap<Bytes, Entry> = BTreeMap::new();
         let mut bytes = 0;
         for (dot, key) in self.missing_dots(step, theirs)? {
-            if let Some(entry) = entries.get_mut(&key) {
-                entry.dots.push(dot);
-                continue;
-            }
-            let entry = Entry {
-                object: step.record(&key)?,
-                key: key.clone(),
-                dots: vec![dot],
+            let first = match entries.contains_key(&key) {
+                true => None,
+                false => Some(Entry::new(key.clone(), step.record(&key)?)),
             };
-            bytes += entry.size();
+            bytes += listed_size(&dot) + first.as_ref().map_or(0, Entry::size);
             if bytes > self.options.page_bytes && !entries.is_empty() {
                 break;
             }
-            entries.insert(key, entry);
+            entries.extend(first.map(|entry| (key.clone(), entry)));
+            entries.entry(key).and_modify(|entry| entry.dots.push(dot));
         }
         let mut entries: Vec<Entry> = entries.into_values().collect();
-        entries.sort_unstable_by_key(|entry| entry.dots.first().copied());
+        entries.sort_unstable_by_key(|entry| entry.dots.first().map(|(dot, _)| *dot));
         let objects = self.objects(entries);
         let body = Body::Pulled { id, objects }.encode();
         self.counts.repair_bytes += body.len() as u64;
@@ -253,7 +255,7 @@ impl Core {
     }
 
     /// Looks up the first writes above the floor that a peer's clock lacks.
-    fn missing_dots(&self, step: &mut Step<'_>, theirs: &Clock) -> Result<Vec<(Dot, Bytes)>, Fault> {
+    fn missing_dots(&self, step: &mut Step<'_>, theirs: &Clock) -> Result<Vec<(Listed, Bytes)>, Fault> {
         let limit = self.options.page_bytes.div_ceil(BYTES_PER_DOT);
         let mut found = Vec::new();
         for (actor, (first, last)) in self.state.clock.without(theirs, theirs.retired) {
@@ -312,7 +314,7 @@ fn look_up(
     actor: DataId,
     (first, last): (u64, u64),
     limit: usize,
-    found: &mut Vec<(Dot, Bytes)>,
+    found: &mut Vec<(Listed, Bytes)>,
 ) -> Result<(), Fault> {
     let dot = |counter| Dot { actor, counter };
     let end = after_dot(dot(last.saturating_add(RUN_LENGTH as u64)));
@@ -322,17 +324,17 @@ fn look_up(
             let Some(record) = record.filter(|_| name.len() == DOT_BYTES) else {
                 return true;
             };
-            let keys = Decoder::whole(&record, |from| from.list(Decoder::bytes));
+            let keys = Decoder::whole(&record, |from| from.list(read_indexed));
             let Some((run_end, keys)) = dot_of(name).zip(keys) else {
                 is_damaged = true;
                 return false;
             };
             let run_start = run_end.counter.saturating_add(1).saturating_sub(keys.len() as u64);
-            for (counter, key) in (run_start..=run_end.counter)
+            for (counter, (key, marks)) in (run_start..=run_end.counter)
                 .zip(keys)
                 .filter(|(at, _)| (first..=last).contains(at))
             {
-                found.push((dot(counter), key));
+                found.push(((dot(counter), marks), key));
                 next += u64::from(counter == next);
             }
             next <= last && found.len() < limit

@@ -69,6 +69,7 @@ impl Core {
                 max_bytes: 2 * page_bytes,
                 checksum: Some(checksum(&records)?),
                 is_repair: false,
+                wants_marks: false,
             };
             scrub.asked = Some((fetch.id, now, next));
             self.peer(node).ask(now, Body::Fetch(fetch).encode());

@@ -2,7 +2,7 @@
 
 use super::clock::Clock;
 use super::context::Context;
-use super::core::{Core, Step};
+use super::core::Core;
 use super::message::Entry;
 use super::object::Object;
 use super::records::{Sender, decode};
@@ -49,7 +49,7 @@ fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
             _ => Mutation::put(number.to_string()),
         };
         if rng.chance(40) {
-            let (dots, object, floor_ahead) = (Vec::new(), earlier.encode(), VersionVector::new());
+            let (object, floor_ahead) = (earlier.encode(), VersionVector::new());
             let (sealed, floor) = (DataId::ZERO, NO_FLOOR);
             let (sender, entry) = (
                 Sender {
@@ -57,10 +57,10 @@ fn states(rng: &mut Rng, conflicts: Conflicts) -> Vec<Object> {
                     floor,
                     floor_ahead,
                 },
-                Entry { key: KEY, dots, object },
+                Entry::new(KEY, object),
             );
-            core.merge_entry(&mut Step { now, store, effects }, &sender, &entry)
-                .unwrap();
+            let step = &mut core.begin_step(now, store, effects);
+            core.merge_entry(step, &sender, &entry).unwrap();
         } else {
             let hidden = rng.below(4);
             let context = Context::of(GroupId(1), earlier, NO_FLOOR, |version| {

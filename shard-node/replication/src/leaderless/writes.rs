@@ -1,28 +1,26 @@
 //! Puts, deletes and increments. All writes between two flushes share one message and one acknowledgement per peer.
 
-use super::codec::mix;
-use super::context::Context;
+use super::attempts::{Attempt, Change};
+use super::context::{Context, MAX_CONTEXT_ENTRIES};
 use super::contract::{Effect, Fault, Reply, RequestId, Store};
 use super::core::{Core, Step};
 use super::counter;
+use super::marks::{Mark, Request};
 use super::message::{Body, Entry, Header, Objects, Responder};
 use super::object::{Content, Imported, Object, Tombstone, Value, Version};
 use super::records::{Loaded, decode_stored};
 use bytes::Bytes;
 use fulcrum_types::{
     Answer, Conflicts, Dot, GroupId, Level, MAX_SIBLINGS, Member, Mono, Mutation, NodeId, Now, QuorumReceipt,
-    RequestError, StalenessBasis, VersionVector, WriteId, WriteOp, WriteOutcome, WriteRequest,
+    RequestError, StalenessBasis, VersionVector, WriteId, WriteOutcome,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The siblings of a key may have this size after each replica has added concurrent ones. It keeps an object within one
 /// message.
 const MERGED_BYTES: usize = 12 * 1024 * 1024;
 /// Maximum number and size of the siblings that a restore writes. Every merged object that fits a message is smaller.
 const RESTORED_MAX: (usize, usize) = (64 * MAX_SIBLINGS, 15 * 1024 * 1024);
-/// A write is rejected if its context would leave the object with more actors or more unseen siblings than this. The
-/// limit keeps forged contexts from growing an object without end.
-const MAX_CONTEXT_ENTRIES: usize = 8 * MAX_SIBLINGS;
 
 /// Write requests that are stored locally and wait for their quorum.
 #[derive(Debug)]
@@ -32,6 +30,7 @@ struct PendingWrite {
     /// The quorum that the requests ask for, or 0.
     asked: usize,
     results: Vec<Result<Vec<WriteOutcome>, RequestError>>,
+    rounds: u32,
     siblings: u32,
     clock: VersionVector,
 }
@@ -85,48 +84,23 @@ impl Writes {
     }
 }
 
-/// One write of one key, with its decoded context.
-struct Change<'a> {
-    op: &'a WriteOp,
-    context: Option<Context>,
-    /// Hash of the idempotency key, or 0.
-    request: u64,
-}
-
 impl Core {
-    pub(super) fn write(
-        &mut self,
-        step: &mut Step<'_>,
-        id: RequestId,
-        requests: &[WriteRequest],
-        deadline: Mono,
-    ) -> Result<(), Fault> {
-        let asked = requests
-            .iter()
-            .map(|request| request.quorum as usize)
-            .max()
-            .unwrap_or(0);
-        if let Err(error) = self.admit(step.now.mono, deadline, asked.max(self.write_quorum())) {
-            step.effects.push(Effect::Reply { id, result: Err(error) });
-            return Ok(());
-        }
+    /// Applies the writes of an attempt to the local objects. The response waits for the quorum.
+    pub(super) fn apply_all(&mut self, step: &mut Step<'_>, attempt: Attempt) -> Result<(), Fault> {
         let mut pending = PendingWrite {
-            id,
-            deadline,
-            asked,
-            results: Vec::with_capacity(requests.len()),
+            id: attempt.id,
+            deadline: attempt.deadline,
+            asked: attempt.asked,
+            results: Vec::with_capacity(attempt.requests.len()),
+            rounds: attempt.rounds,
             siblings: 0,
             clock: VersionVector::new(),
         };
-        for request in requests {
-            let result = match self.changes(request) {
+        for request in attempt.requests {
+            let result = match request {
                 Ok(changes) => {
                     let outcomes = changes.iter().map(|change| self.apply(step, change, &mut pending));
                     Ok(outcomes.collect::<Result<_, _>>()?)
-                }
-                Err(error) if requests.len() == 1 => {
-                    step.effects.push(Effect::Reply { id, result: Err(error) });
-                    return Ok(());
                 }
                 Err(error) => Err(error),
             };
@@ -137,136 +111,149 @@ impl Core {
         Ok(())
     }
 
-    /// Checks that the replica can begin a request that needs `required` replicas.
-    pub(super) fn admit(&mut self, now: Mono, deadline: Mono, required: usize) -> Result<(), RequestError> {
-        if !self.state.ready {
-            return Err(RequestError::NotReady);
-        }
-        if now >= deadline {
-            return Err(RequestError::DeadlineExceeded);
-        }
-        if self.waiting() >= self.options.waiting_max {
-            return Err(RequestError::Overloaded);
-        }
-        if self.reachable() < required {
-            self.probe_all_soon(now);
-            return Err(self.no_quorum(required));
-        }
-        Ok(())
-    }
-
-    pub(super) fn no_quorum(&self, required: usize) -> RequestError {
-        RequestError::NoQuorum {
-            reachable: self.reachable().min(required.saturating_sub(1)) as u32,
-            required: required as u32,
+    /// The context of a client that has seen all versions of `object` except those that `is_hidden` selects.
+    pub(super) fn context_for(&self, object: &Object, is_hidden: impl Fn(&Version) -> bool) -> Context {
+        Context {
+            timeline: self.timeline(),
+            ..Context::of(self.options.group, object, &self.state.floor, is_hidden)
         }
     }
 
-    fn changes<'a>(&self, request: &'a WriteRequest) -> Result<Vec<Change<'a>>, RequestError> {
-        let name = request.idempotency.map(|key| mix(mix(0, key.client.0), key.sequence.0));
-        let change = |(op, at): (&'a WriteOp, u64)| {
-            if op.is_increment() && self.options.conflicts != Conflicts::Counter {
-                return Err(invalid("an increment needs a keyspace with conflicts = counter"));
-            }
-            let (context, request) = (self.context_of(op)?, name.map_or(0, |name| mix(name, at)));
-            Ok(Change { op, context, request })
-        };
-        request.ops.iter().zip(0..).map(change).collect()
-    }
-
-    fn context_of(&self, op: &WriteOp) -> Result<Option<Context>, RequestError> {
-        if op.context.is_empty() || op.is_restore() {
-            return Ok(None);
-        }
-        let mut context = Context::decode(&op.key, &op.context)
-            .ok_or_else(|| invalid("the causal context is damaged or belongs to another key; read the key again"))?;
-        if context.group != self.options.group {
-            return Ok(Some(context));
-        }
-        if context.timeline < self.timeline() {
-            context.limit_to(self.timeline());
-        }
-        if context.timeline > self.timeline() || context.seen.retired_below() > self.state.clock.retired {
-            // Every replica retires an actor before any context says so. This replica is outdated.
-            return Err(RequestError::NotReady);
-        }
-        if context.seen.get(self.last_dot.actor) > self.last_dot.counter {
-            return Err(invalid(
-                "the causal context names writes that do not exist; read the key again",
-            ));
-        }
-        Ok(Some(context))
-    }
-
-    /// The encoded context of a client that has seen all versions of `object` except those that `is_hidden` selects.
-    pub(super) fn context_for(&self, key: &[u8], object: &Object, is_hidden: impl Fn(&Version) -> bool) -> Bytes {
-        let mut context = Context::of(self.options.group, object, &self.state.floor, is_hidden);
-        context.timeline = self.timeline();
-        context.encode(key)
-    }
-
-    /// Applies one write to the local object.
+    /// Applies one write to the local object. If an earlier attempt was applied, it only replicates the object.
     fn apply(
         &mut self,
         step: &mut Step<'_>,
-        change: &Change<'_>,
+        change: &Change,
         pending: &mut PendingWrite,
     ) -> Result<WriteOutcome, Fault> {
-        let (key, wall_ms) = (&change.op.key, step.now.wall_ms);
+        let key = &change.op.key;
         let mut loaded = self.load(step, key)?;
-        let is_copy =
-            |version: &Version| change.request != 0 && version.value().is_some_and(|v| v.request == change.request);
-        let first_attempt = loaded.object.versions.iter().find(|version| is_copy(version));
-        let dots = match first_attempt {
-            Some(version) => vec![version.dot],
-            None => match self.mutate(&mut loaded.object, change, wall_ms) {
-                Ok(dots) => {
-                    self.save(step, key, &mut loaded);
-                    dots
-                }
-                Err(outcome) => return Ok(outcome),
-            },
+        let dots = match self.earlier_attempt(step, change, &loaded)? {
+            Some(mut entry) => {
+                // The session and the quorum need a dot that stands for the object and the marks.
+                let dot = self.next_dot();
+                entry.dots.push((dot, std::mem::take(&mut entry.marks)));
+                self.replicate_entry(step, entry)?;
+                vec![dot]
+            }
+            None => {
+                let before: Vec<Request> = loaded.object.requests().collect();
+                let dots = match self.mutate(step, &mut loaded.object, change) {
+                    Ok(dots) => dots,
+                    Err(outcome) => return Ok(outcome),
+                };
+                self.label(&mut loaded.object, change, before);
+                self.save(step, key, &mut loaded);
+                self.replicate(step, key, &dots, &loaded)?;
+                dots
+            }
         };
         dots.iter().for_each(|dot| pending.clock.observe(*dot));
         let (object, conflicts) = (&loaded.object, self.options.conflicts);
         let siblings = object.value_count(conflicts) as u32;
         pending.siblings = pending.siblings.max(siblings);
-        let outcome = if change.op.is_increment() {
-            WriteOutcome::Incremented {
-                version: fulcrum_types::Version(0),
-                value: count_of(object, wall_ms).unwrap_or(0),
-            }
-        } else {
-            let hides_others = conflicts == Conflicts::Siblings && !planted!(self, ContextCoversUnseen);
-            let is_hidden = |v: &Version| hides_others && v.has_data() && !dots.contains(&v.dot) && !is_copy(v);
-            let context = self.context_for(key, object, is_hidden);
-            WriteOutcome::Stored { context, siblings }
+        if change.op.is_increment() {
+            let (version, value) = (
+                fulcrum_types::Version(0),
+                count_of(object, step.now.wall_ms).unwrap_or(0),
+            );
+            return Ok(WriteOutcome::Incremented { version, value });
+        }
+        let hides_others = conflicts == Conflicts::Siblings && !planted!(self, ContextCoversUnseen);
+        let is_own = |v: &Version| dots.contains(&v.dot) || (v.request.is_some() && v.request == change.request);
+        let mut context = self.context_for(object, |v| hides_others && v.has_data() && !is_own(v));
+        if context.requests.len() < MAX_CONTEXT_ENTRIES {
+            let own = change
+                .request
+                .filter(|own| !context.requests.contains(own) && change.op.mutation.value().is_some());
+            context.requests.extend(own);
+        }
+        let context = context.encode(key);
+        Ok(WriteOutcome::Stored { context, siblings })
+    }
+
+    /// Returns the entry that gives the peers an earlier attempt of a write, if this replica knows one.
+    fn earlier_attempt(&self, step: &mut Step<'_>, change: &Change, loaded: &Loaded) -> Result<Option<Entry>, Fault> {
+        let Some(request) = change.request else {
+            return Ok(None);
         };
-        self.replicate(key, dots, loaded.record);
-        Ok(outcome)
+        let mut entry = Entry::new(change.op.key.clone(), loaded.record.clone());
+        let copies = loaded.object.versions.iter().filter(|v| v.request == Some(request));
+        entry.dots.extend(copies.map(|copy| (copy.dot, copy.marks.clone())));
+        for mark in [Mark::applied(request), Mark::replaced(request)] {
+            if !step.has_mark(mark)? {
+                break;
+            }
+            entry.marks = vec![mark];
+        }
+        if entry.dots.is_empty() && entry.marks.is_empty() {
+            return Ok(None);
+        }
+        let named = change.context.iter().flat_map(|context| &context.requests);
+        let replaced = named.filter(|other| **other != request);
+        entry.marks.extend(replaced.copied().map(Mark::replaced));
+        Ok(Some(entry))
+    }
+
+    /// Gives the newest version its request and its marks. The object had the requests `before`.
+    fn label(&self, object: &mut Object, change: &Change, before: Vec<Request>) {
+        let named = change.context.iter().flat_map(|context| &context.requests);
+        let mut replaced: BTreeSet<Request> = named.copied().chain(before).collect();
+        for request in object.requests().chain(change.request) {
+            replaced.remove(&request);
+        }
+        let Some(version) = object.version_mut(self.last_dot) else {
+            return;
+        };
+        version.marks = replaced.into_iter().map(Mark::replaced).collect();
+        // A sibling that never expires stays until another write marks it. Repeating a delete of siblings is harmless.
+        let (is_named, is_marked) = match self.options.conflicts {
+            Conflicts::Siblings => (
+                version.has_data(),
+                version.value().is_some_and(|v| v.expires_at_ms != 0),
+            ),
+            Conflicts::LastWriterWins => (true, true),
+            Conflicts::Counter => (false, true),
+        };
+        version.request = change.request.filter(|_| is_named);
+        version
+            .marks
+            .extend(change.request.filter(|_| is_marked).map(Mark::applied));
     }
 
     /// Changes an object and returns the new dots. A rejected write takes no dot, and the caller drops the object.
-    fn mutate(&mut self, object: &mut Object, change: &Change<'_>, wall_ms: u64) -> Result<Vec<Dot>, WriteOutcome> {
-        let mutation = &change.op.mutation;
+    fn mutate(&mut self, step: &Step<'_>, object: &mut Object, change: &Change) -> Result<Vec<Dot>, WriteOutcome> {
+        let (mutation, context) = (&change.op.mutation, change.context.as_ref());
+        let wall_ms = change.arrival.as_ref().map_or(step.now.wall_ms, |(at_ms, _)| *at_ms);
+        let at_arrival = change.arrival.as_ref().filter(|_| !change.follows_own_write);
+        let at_arrival = at_arrival.map(|(_, object)| object);
         if let Mutation::Increment { by } = mutation {
             return self.increment(object, *by, wall_ms);
         }
         let count = object.distinct_values().count();
         let (mut dots, mut written_at_ms) = (Vec::new(), wall_ms);
         match self.options.conflicts {
-            Conflicts::Siblings => self.remove_seen(object, change.context.as_ref(), wall_ms),
+            Conflicts::Siblings => self.remove_seen(object, context, step.passed_ms),
             Conflicts::LastWriterWins => {
                 // A write that has seen another one must beat whatever that one has beaten.
-                let seen_ms = change.context.as_ref().map_or(0, |context| context.newest_ms);
-                written_at_ms = wall_ms.max(object.newest_ms().max(seen_ms).saturating_add(1));
-                self.remove_seen(object, change.context.as_ref(), wall_ms);
-                object.versions.retain(|version| !version.is_seen());
+                let seen_ms = context.map_or(0, |context| context.newest_ms);
+                let seen_ms = seen_ms.max(at_arrival.unwrap_or(object).newest_ms());
+                written_at_ms = wall_ms.max(seen_ms.saturating_add(1));
+                // A write that has not arrived may have replaced this request. The winner then stays, hidden.
+                let may_lack_mark = change.request.is_some() && !self.state.clock.base().covers_all(&object.context);
+                let kept = object.winner().filter(|_| may_lack_mark).map(|winner| winner.dot);
+                self.remove_seen(object, context, 0);
+                object
+                    .versions
+                    .retain(|v| !v.is_seen() || v.written_at_ms > written_at_ms || Some(v.dot) == kept);
             }
-            Conflicts::Counter => dots.push(self.delete_all(object, wall_ms)),
+            Conflicts::Counter => dots.push(match at_arrival {
+                Some(seen) => self.delete_counted(object, seen.clone(), wall_ms),
+                None => self.delete_all(object, wall_ms),
+            }),
         }
         let unseen = object.versions.iter().filter(|version| !version.is_seen()).count();
-        if change.context.is_some() && dots.is_empty() && object.context.len().max(unseen) > MAX_CONTEXT_ENTRIES {
+        if context.is_some() && dots.is_empty() && object.context.len().max(unseen) > MAX_CONTEXT_ENTRIES {
             return Err(WriteOutcome::TooManySiblings);
         }
         let content = match mutation.value() {
@@ -285,7 +272,6 @@ impl Core {
                 Content::Value(Value {
                     bytes: value.clone(),
                     expires_at_ms: mutation.expires_at_ms(wall_ms),
-                    request: change.request,
                     origin: None,
                 })
             }
@@ -296,8 +282,9 @@ impl Core {
         Ok(dots)
     }
 
-    /// Removes the versions that the client has seen, tombstones and expired values.
-    fn remove_seen(&self, object: &mut Object, context: Option<&Context>, wall_ms: u64) {
+    /// Removes the versions that the client has seen. With siblings, it also removes tombstones and the values that
+    /// have expired at `passed_ms`.
+    fn remove_seen(&self, object: &mut Object, context: Option<&Context>, passed_ms: u64) {
         let (own, foreign) = match context {
             Some(context) if context.group == self.options.group => (Some(context), None),
             other => (None, other),
@@ -305,16 +292,19 @@ impl Core {
         if let Some(context) = own {
             object.merge(&self.state.floor, &context.to_object(), &VersionVector::new());
         }
-        let is_seen = |value: &Value| {
-            own.is_some_and(|context| context.requests.contains(&value.request))
-                || foreign
-                    .zip(value.origin)
+        let was_seen = |version: &Version| {
+            let (named, moved) = (context.zip(version.request), version.value().and_then(|v| v.origin));
+            named.is_some_and(|(context, request)| context.requests.contains(&request))
+                || (foreign.zip(moved))
                     .is_some_and(|(context, (group, dot))| context.group == group && context.covers(dot))
         };
-        object.versions.retain(|version| match version.value() {
-            Some(value) => !value.is_expired(wall_ms) && !is_seen(value),
-            None => !version.is_seen(),
-        });
+        let is_garbage = |version: &Version| match version.value() {
+            Some(value) => value.is_expired(passed_ms),
+            None => version.is_seen() && self.options.conflicts == Conflicts::Siblings,
+        };
+        object
+            .versions
+            .retain(|version| !was_seen(version) && !is_garbage(version));
     }
 
     fn increment(&mut self, object: &mut Object, by: i64, wall_ms: u64) -> Result<Vec<Dot>, WriteOutcome> {
@@ -330,11 +320,7 @@ impl Core {
         let mut dots = Vec::from_iter(combined.map(|content| self.add_version(object, wall_ms, content)));
         let dot = self.next_dot();
         let content = counter::increment(object, dot, by);
-        object.add(Version {
-            dot,
-            written_at_ms: wall_ms,
-            content,
-        });
+        object.add(Version::new(dot, wall_ms, content));
         dots.push(dot);
         Ok(dots)
     }
@@ -350,13 +336,16 @@ impl Core {
         self.add_version(object, written_at_ms, Content::Deleted(tombstone))
     }
 
+    /// Deletes the increments that an earlier state of a counter contains. Later ones stay, like concurrent ones.
+    fn delete_counted(&mut self, object: &mut Object, mut seen: Object, written_at_ms: u64) -> Dot {
+        object.versions.retain(|version| seen.version(version.dot).is_none());
+        let tombstone = counter::delete(&mut seen, self.state.clock.retired, self.state.clock.forgotten);
+        self.add_version(object, written_at_ms, Content::Deleted(tombstone))
+    }
+
     pub(super) fn add_version(&mut self, object: &mut Object, written_at_ms: u64, content: Content) -> Dot {
         let dot = self.next_dot();
-        object.add(Version {
-            dot,
-            written_at_ms,
-            content,
-        });
+        object.add(Version::new(dot, written_at_ms, content));
         dot
     }
 
@@ -366,10 +355,26 @@ impl Core {
     }
 
     /// Lists new writes of a key, and adds its record to the open batch.
-    pub(super) fn replicate(&mut self, key: &Bytes, dots: Vec<Dot>, object: Bytes) {
-        dots.iter().for_each(|dot| self.list_dot(*dot, key));
-        let key = key.clone();
-        self.writes.entries.push(Entry { key, dots, object });
+    pub(super) fn replicate(
+        &mut self,
+        step: &mut Step<'_>,
+        key: &Bytes,
+        dots: &[Dot],
+        loaded: &Loaded,
+    ) -> Result<(), Fault> {
+        let marks_of = |dot| loaded.object.version(dot).map(|version| version.marks.clone());
+        let mut entry = Entry::new(key.clone(), loaded.record.clone());
+        entry.dots = dots
+            .iter()
+            .map(|dot| (*dot, marks_of(*dot).unwrap_or_default()))
+            .collect();
+        self.replicate_entry(step, entry)
+    }
+
+    pub(super) fn replicate_entry(&mut self, step: &mut Step<'_>, entry: Entry) -> Result<(), Fault> {
+        self.list_entry(step, &entry)?;
+        self.writes.entries.push(entry);
+        Ok(())
     }
 
     /// Handles a peer's object whose context covers future writes of this actor. A forged context has caused that. The
@@ -392,14 +397,18 @@ impl Core {
         key: &Bytes,
         loaded: &mut Loaded,
         versions: Vec<Version>,
-    ) {
+    ) -> Result<(), Fault> {
         if versions.is_empty() {
-            return;
+            return Ok(());
         }
-        let add = |version: Version| self.add_version(&mut loaded.object, version.written_at_ms, version.content);
-        let dots = versions.into_iter().map(add).collect();
+        let add = |version: Version| {
+            let dot = self.next_dot();
+            loaded.object.add(Version { dot, ..version });
+            dot
+        };
+        let dots: Vec<Dot> = versions.into_iter().map(add).collect();
         self.save(step, key, loaded);
-        self.replicate(key, dots, loaded.record.clone());
+        self.replicate(step, key, &dots, loaded)
     }
 
     /// Replaces everything that this replica has of a key, as a write without a response. No values mean a delete. The
@@ -416,7 +425,7 @@ impl Core {
         store: &mut dyn Store,
     ) -> Result<(), Fault> {
         let effects = &mut Vec::new();
-        let step = &mut Step { now, store, effects };
+        let step = &mut self.begin_step(now, store, effects);
         let mut loaded = self.load(step, key)?;
         let object = &mut loaded.object;
         let (mut dots, mut earliest_ms) = (Vec::new(), 0);
@@ -424,30 +433,40 @@ impl Core {
             earliest_ms = object.newest_ms().saturating_add(1);
         }
         if values.is_empty() || (self.options.conflicts == Conflicts::Counter && !object.versions.is_empty()) {
-            dots.push(self.delete_all(object, now.wall_ms.max(earliest_ms)));
+            dots.push(self.delete_all(object, step.now.wall_ms.max(earliest_ms)));
         } else {
             object.versions.retain(|version| !version.is_seen());
         }
-        for Imported { sibling, origin } in values {
+        for Imported {
+            sibling,
+            origin,
+            request,
+        } in values
+        {
             let value = Value {
                 bytes: sibling.value,
                 expires_at_ms: sibling.expires_at_ms,
-                request: 0,
                 origin: origin.map(|dot| (source, dot)),
             };
-            dots.push(self.add_version(object, sibling.written_at_ms.max(earliest_ms), Content::Value(value)));
+            let version = Version::new(
+                self.next_dot(),
+                sibling.written_at_ms.max(earliest_ms),
+                Content::Value(value),
+            );
+            dots.push(version.dot);
+            object.add(Version { request, ..version });
         }
         self.save(step, key, &mut loaded);
-        self.replicate(key, dots, loaded.record);
-        Ok(())
+        self.replicate(step, key, &dots, &loaded)
     }
 
-    /// The values of a record of [`super::Table::Objects`], as [`Core::replace`] of another group takes them.
+    /// The values of a record of [`super::Table::Objects`], as [`Core::replace`] of another group takes them. They
+    /// include expired values, because removing those needs the clocks of all replicas.
     ///
     /// # Errors
     /// The record is damaged.
-    pub fn export(&self, now: Now, stored: Bytes) -> Result<Vec<Imported>, Fault> {
-        Ok(decode_stored(&stored)?.visible(self.options.conflicts, now.wall_ms))
+    pub fn export(&self, stored: Bytes) -> Result<Vec<Imported>, Fault> {
+        Ok(decode_stored(&stored)?.visible(self.options.conflicts, 0))
     }
 
     /// Posts the open batch to all peers. They receive it while the local disk is still writing it. That is safe,
@@ -566,7 +585,7 @@ impl Core {
                 },
                 staleness: None,
                 basis: StalenessBasis::None,
-                rounds: u32::from(replicas != [me.node]),
+                rounds: write.rounds + u32::from(replicas != [me.node]),
             };
             let (id, result) = (write.id, Ok(reply));
             step.effects.push(Effect::Reply { id, result });
@@ -614,9 +633,4 @@ impl Core {
 
 fn count_of(object: &Object, wall_ms: u64) -> Option<i64> {
     counter::parse(&object.visible(Conflicts::Counter, wall_ms).first()?.sibling.value)
-}
-
-pub(super) fn invalid(reason: &str) -> RequestError {
-    let reason = reason.to_owned();
-    RequestError::Invalid { reason }
 }

@@ -1,5 +1,6 @@
 //! Tests of the leaderless core: scenarios for single guarantees, and a seeded simulation with faults.
 
+mod attempts;
 mod ledger;
 mod scenarios;
 mod script;

@@ -5,8 +5,8 @@ use crate::world::{World, options};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{Imported, Input, MemoryStore, Message, Store, Table, context_entries};
 use fulcrum_types::{
-    Answer, ClientId, Conflicts, GroupId, IdempotencyKey, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest,
-    RequestError, Sequence, StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Conflicts, GroupId, Level, MAX_SIBLINGS, Mutation, NodeId, Query, ReadRequest, RequestError,
+    StalenessBasis, WriteOp, WriteOutcome, WriteRequest,
 };
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_mov
         source.node(A).store.table(Table::Objects)[&b"k"[..]].clone(),
         world.now(A),
     );
-    let values: Vec<Imported> = source.core(A).unwrap().export(now, record).unwrap();
+    let values: Vec<Imported> = source.core(A).unwrap().export(record).unwrap();
     let node = world.node(A);
     node.core
         .as_mut()
@@ -88,7 +88,7 @@ fn contexts_of_other_keys_are_invalid_and_those_of_other_groups_replace_only_mov
 
     // The context also covers the dot of a value from a third group, but it has not seen that value.
     let record = source.node(A).store.table(Table::Objects)[&b"k"[..]].clone();
-    let values = source.core(A).unwrap().export(now, record).unwrap();
+    let values = source.core(A).unwrap().export(record).unwrap();
     let node = world.node(A);
     let core = node.core.as_mut().unwrap();
     core.replace(now, &"k".into(), values, GroupId(3), &mut node.store)
@@ -114,29 +114,6 @@ fn context_from_the_future_destroys_no_later_write() {
     world.settle();
     world.put(A, "later", BLIND);
     world.assert_settles_on(&["during", "forged", "later"]);
-}
-
-#[test]
-fn retries_are_one_sibling_also_on_another_replica() {
-    let mut world = group(Conflicts::Siblings, ONE);
-    let key = IdempotencyKey {
-        client: ClientId(1),
-        sequence: Sequence(1),
-        issued_at_ms: 0,
-        low_water: Sequence(0),
-    };
-    let request = WriteRequest::new(Some(key), vec![WriteOp::new("k", Mutation::put("once"))]);
-    world.isolate(C);
-    let outcomes = [A, A, C].map(|node| {
-        let id = world.write(node, request.clone());
-        world.wait(id).unwrap().answer.written().unwrap()[0].clone()
-    });
-    world.assert_settles_on(&["once"]);
-    let WriteOutcome::Stored { context, siblings: 1 } = &outcomes[2] else {
-        panic!("{outcomes:?}")
-    };
-    world.put(B, "next", context.clone());
-    world.assert_settles_on(&["next"]);
 }
 
 #[test]
@@ -171,14 +148,22 @@ fn siblings_are_limited_in_number_and_size() {
 }
 
 #[test]
-fn fast_clock_wins_a_conflict_but_not_against_a_write_that_has_seen_it() {
+fn fast_clock_wins_a_conflict_only_while_its_replica_has_heard_no_peer() {
     let mut world = group(Conflicts::LastWriterWins, ONE);
     world.node(C).wall_offset_ms = 60_000;
     world.isolate(C);
+    world.put(C, "first", BLIND);
+    world.run(200);
+    world.put(A, "second", BLIND);
+    world.assert_settles_on(&["second"]);
+
+    let dropped = world.core(A).unwrap().counts().dropped_writes;
+    world.isolate(C);
+    world.restart(C);
     world.put(C, "earlier", BLIND);
     world.put(A, "later", BLIND);
     world.assert_settles_on(&["earlier"]);
-    assert_eq!(world.core(A).unwrap().counts().dropped_writes, 1);
+    assert_eq!(world.core(A).unwrap().counts().dropped_writes, dropped + 1);
     world.put(A, "latest", BLIND);
     world.assert_settles_on(&["latest"]);
 
@@ -230,10 +215,52 @@ fn expired_values_leave_nothing_and_one_wrong_clock_destroys_nothing() {
     world.apply(A, Mutation::Put { value, ttl }, BLIND);
     world.node(B).wall_offset_ms = 3_600_000;
     world.run(3000);
-    assert!(world.get(B).values.is_empty());
+    assert_eq!(world.get(B).values.len(), 1);
     world.node(B).wall_offset_ms = 0;
     world.assert_settles_on(&["value"]);
     assert!(world.run_until(World::is_empty));
+}
+
+#[test]
+fn replica_whose_clock_is_behind_gives_a_value_its_whole_time_to_live() {
+    let mut world = group(Conflicts::Siblings, MAJORITIES);
+    world.node(A).wall_offset_ms = -3_600_000;
+    let (value, ttl) = ("value".into(), Some(Duration::from_secs(10)));
+    world.apply(A, Mutation::Put { value, ttl }, BLIND);
+    world.node(A).wall_offset_ms = 0;
+    world.run(5000);
+    world.assert_settles_on(&["value"]);
+    assert!(world.run_until(World::is_empty));
+}
+
+#[test]
+fn write_keeps_a_sibling_that_only_the_clock_of_its_replica_has_expired() {
+    let mut world = group(Conflicts::Siblings, ONE);
+    let (value, ttl) = ("value".into(), Some(Duration::from_secs(100)));
+    world.apply(A, Mutation::Put { value, ttl }, BLIND);
+    world.settle();
+    world.node(B).wall_offset_ms = 3_600_000;
+    world.isolate(B);
+    world.restart(B);
+    let found = world.get(B);
+    assert!(found.values.is_empty());
+    world.put(B, "other", found.context);
+    world.node(B).wall_offset_ms = 0;
+    world.assert_settles_on(&["other", "value"]);
+}
+
+#[test]
+fn eventual_read_waits_for_the_sibling_that_replaced_a_value() {
+    let mut world = group(Conflicts::Siblings, ONE);
+    let first = world.put(A, "first", BLIND);
+    world.settle();
+    world.isolate(B);
+    world.put(A, "second", first);
+    let own = world.put(A, "own", BLIND);
+    world.apply(B, Mutation::Delete, own);
+    let cut_off = world.ask(B, get(Level::Eventual));
+    assert!(matches!(cut_off, Err(RequestError::CannotServe { .. })), "{cut_off:?}");
+    world.assert_settles_on(&["second"]);
 }
 
 #[test]

@@ -531,8 +531,11 @@ fn random_faults_keep_all_guarantees() {
 fn simulation_finds_the_planted_bugs() {
     use fulcrum_replication::leaderless::planted::Bug;
     let mut missed: Vec<&str> = Vec::new();
-    // A scenario finds the remaining bug at once. The simulation needs hundreds of seeds for it.
-    for bug in Bug::ALL.iter().filter(|bug| **bug != Bug::SmallQuorumInChange) {
+    // Scenarios find the remaining bugs at once. This simulation needs hundreds of seeds for one, and repeats no write.
+    for bug in Bug::ALL
+        .iter()
+        .filter(|bug| ![Bug::SmallQuorumInChange, Bug::ForgetRequests].contains(bug))
+    {
         let found = (0..3000).find_map(|seed| {
             let mut run = Run::new(seed);
             run.world.bug = Some(*bug);

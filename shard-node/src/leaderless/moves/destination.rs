@@ -5,7 +5,7 @@
 //! decides. The first replica accepts pages again when its map shows a later round, and thus which slots remain.
 
 use super::super::LeaderlessService;
-use super::page::objects;
+use super::page::{Content, content};
 use super::{Attempt, Outcome, Task, done, rejected};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
@@ -88,8 +88,8 @@ impl LeaderlessService {
         if node.io.store.pending_bytes() > node.settings.staged_bytes_max / 2 {
             return Ok(Outcome::Done(Err(RequestError::Overloaded)));
         }
-        let mut objects = match objects(page.records.clone()) {
-            Ok(objects) => objects,
+        let Content { mut objects, marks } = match content(page.records.clone()) {
+            Ok(content) => content,
             Err(error) => return Ok(rejected(format!("the page of a slot move is damaged: {error}"))),
         };
         objects.retain(|(key, _)| attempt.record.remaining.contains(self.keyspace.slot_of(key)));
@@ -100,6 +100,7 @@ impl LeaderlessService {
                 core.replace(attempt.now, &key, values, attempt.record.from, store)
             })?;
         }
+        self.with_core(node, |core, store| core.import_marks(attempt.now, &marks, store))?;
         if let Some((_, Task::Destination(incoming))) = &mut self.moves.task {
             incoming.imported = page.read_at.index;
             // Copy the key, because it shares the memory of the whole page.

@@ -1,9 +1,10 @@
 //! The records of a page between two leaderless groups, and the limit for the work of one step.
 
 use bytes::{Bytes, BytesMut};
+use fulcrum_common::keyspace::Keyspace;
 use fulcrum_common::record::{Decoder, Malformed, get_list, get_option, put_bytes, put_list, put_option, put_varint};
-use fulcrum_replication::leaderless::Imported;
-use fulcrum_types::{DataId, Dot, Sibling};
+use fulcrum_replication::leaderless::{Imported, Request, Table};
+use fulcrum_types::{DataId, Dot, Sibling, Slot};
 
 /// The largest budget of a step. With one more object, a page still fits in a message and in a log entry.
 const BUDGET_MAX: u32 = 1 << 20;
@@ -35,30 +36,88 @@ impl Budget {
     }
 }
 
+/// The content of a page.
+#[derive(Default)]
+pub(super) struct Content {
+    pub(super) objects: Vec<(Bytes, Vec<Imported>)>,
+    /// Requests that the source has applied. The destination must not apply their retries.
+    pub(super) marks: Vec<Request>,
+}
+
+/// Encodes a position in the records of a move: all objects, followed by all marks.
+pub(super) fn position(table: Table, key: &[u8]) -> Bytes {
+    [&[u8::from(table == Table::Marks)], key].concat().into()
+}
+
+/// Decodes a [`position`]. No bytes mean the first object.
+pub(super) fn split_position(position: &Bytes) -> (Table, Bytes) {
+    match position.first() {
+        None => (Table::Objects, Bytes::new()),
+        Some(0) => (Table::Objects, position.slice(1..)),
+        Some(_) => (Table::Marks, position.slice(1..)),
+    }
+}
+
+/// The slot of an object or a mark.
+pub(super) fn slot_of(keyspace: &Keyspace, table: Table, key: &[u8]) -> Slot {
+    let request = Request::from_key(key).filter(|_| table == Table::Marks);
+    request.map_or_else(|| keyspace.slot_of(key), Request::slot)
+}
+
+/// Adds a mark to the records of a page. It has the empty key.
+pub(super) fn put_mark(records: &mut BytesMut, request: Request) {
+    put_bytes(records, &[]);
+    put_request(records, request);
+}
+
+fn put_request(buffer: &mut BytesMut, request: Request) {
+    put_varint(buffer, request.hash);
+    put_varint(buffer, request.sequence);
+}
+
+fn get_request(decoder: &mut Decoder) -> Result<Request, Malformed> {
+    let (hash, sequence) = (decoder.varint()?, decoder.varint()?);
+    Ok(Request { hash, sequence })
+}
+
 /// Adds a key with all its values to the records of a page.
 pub(super) fn put_object(records: &mut BytesMut, key: &[u8], values: &[Imported]) {
     put_bytes(records, key);
-    put_list(records, values, |buffer, Imported { sibling, origin }| {
-        put_bytes(buffer, &sibling.value);
-        put_varint(buffer, sibling.written_at_ms);
-        put_varint(buffer, sibling.expires_at_ms);
-        put_option(buffer, *origin, |buffer, dot| {
-            put_varint(buffer, dot.actor.0);
-            put_varint(buffer, dot.counter);
-        });
-    });
+    put_list(
+        records,
+        values,
+        |buffer,
+         Imported {
+             sibling,
+             origin,
+             request,
+         }| {
+            put_option(buffer, *request, put_request);
+            put_bytes(buffer, &sibling.value);
+            put_varint(buffer, sibling.written_at_ms);
+            put_varint(buffer, sibling.expires_at_ms);
+            put_option(buffer, *origin, |buffer, dot| {
+                put_varint(buffer, dot.actor.0);
+                put_varint(buffer, dot.counter);
+            });
+        },
+    );
 }
 
-/// Reads the records that [`put_object`] has written.
-pub(super) fn objects(records: Bytes) -> Result<Vec<(Bytes, Vec<Imported>)>, Malformed> {
-    let (mut decoder, mut objects) = (Decoder::new(records), Vec::new());
+/// Reads the records that [`put_object`] and [`put_mark`] have written.
+pub(super) fn content(records: Bytes) -> Result<Content, Malformed> {
+    let (mut decoder, mut content) = (Decoder::new(records), Content::default());
     while !decoder.is_empty() {
-        objects.push((decoder.bytes()?, get_list(&mut decoder, get_value)?));
+        match decoder.bytes()? {
+            key if key.is_empty() => content.marks.push(get_request(&mut decoder)?),
+            key => content.objects.push((key, get_list(&mut decoder, get_value)?)),
+        }
     }
-    Ok(objects)
+    Ok(content)
 }
 
 fn get_value(decoder: &mut Decoder) -> Result<Imported, Malformed> {
+    let request = get_option(decoder, get_request)?;
     let sibling = Sibling {
         value: decoder.bytes()?,
         written_at_ms: decoder.varint()?,
@@ -68,5 +127,9 @@ fn get_value(decoder: &mut Decoder) -> Result<Imported, Malformed> {
         let (actor, counter) = (DataId(decoder.varint()?), decoder.varint()?);
         Ok(Dot { actor, counter })
     })?;
-    Ok(Imported { sibling, origin })
+    Ok(Imported {
+        sibling,
+        origin,
+        request,
+    })
 }

@@ -1,12 +1,12 @@
 //! The first replica of a source. It reads pages from its own objects.
 
 use super::super::LeaderlessService;
-use super::page::{Budget, put_object};
+use super::page::{Budget, position, put_mark, put_object, slot_of, split_position};
 use super::{Attempt, Outcome, Task, done, is_over};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::{Bytes, BytesMut};
-use fulcrum_replication::leaderless::Table;
+use fulcrum_replication::leaderless::{Request, Table};
 use fulcrum_types::{
     Epoch, Index, LogPosition, MovePage, MoveRequest, MoveState, MoveStep, Pull, ReplicatedTime, Seal, SlotSet, Version,
 };
@@ -21,12 +21,23 @@ pub(super) struct Outgoing {
     seal: Option<Seal>,
 }
 
-/// The keys of one page with their stored objects, and the start of the next page.
+/// The keys of one page with their stored objects, its marks, and the start of the next page.
 #[derive(Default)]
 struct Selection {
     objects: Vec<(Bytes, Option<Bytes>)>,
+    marks: Vec<Request>,
     examined: u32,
     next: Option<Bytes>,
+}
+
+impl Selection {
+    fn add(&mut self, table: Table, key: Bytes, record: Option<Bytes>, budget: &mut Budget) {
+        budget.take(key.len() + record.as_ref().map_or(0, Bytes::len));
+        match table {
+            Table::Marks => self.marks.extend(record.and(Request::from_key(&key))),
+            _ => self.objects.push((key, record)),
+        }
+    }
 }
 
 impl LeaderlessService {
@@ -88,7 +99,7 @@ impl LeaderlessService {
     ) -> Result<Outcome, ReplicaFault> {
         let moving = attempt.record.remaining;
         let selection = match pull {
-            Pull::Copy { start } => self.select_objects(node, moving, start, &mut budget)?,
+            Pull::Copy { start } => self.select_copy(node, moving, start, &mut budget)?,
             Pull::Changes {
                 slots,
                 keys_after,
@@ -100,10 +111,14 @@ impl LeaderlessService {
         let (mut records, changes) = (BytesMut::new(), self.records.touched.changes);
         let keys = selection.objects.len() as u32;
         for (key, stored) in selection.objects {
-            let export = |stored| self.with_core(node, |core, _| core.export(attempt.now, stored));
+            let export = |stored| self.with_core(node, |core, _| core.export(stored));
             let values = stored.map(export).transpose()?.unwrap_or_default();
             put_object(&mut records, &key, &values);
         }
+        selection
+            .marks
+            .into_iter()
+            .for_each(|mark| put_mark(&mut records, mark));
         Ok(done(MoveState::Page(MovePage {
             read_at: LogPosition::new(Epoch::ZERO, Index(changes)),
             settled: Version(changes),
@@ -124,40 +139,65 @@ impl LeaderlessService {
         start: &[u8],
         budget: u32,
     ) -> Result<(Vec<Bytes>, Option<Bytes>), ReplicaFault> {
-        let Selection { objects, next, .. } = self.select_objects(node, slots, start, &mut Budget::new(budget))?;
-        Ok((objects.into_iter().map(|(key, _)| key).collect(), next))
+        let mut selection = Selection::default();
+        let next = self.select(
+            node,
+            slots,
+            (Table::Objects, start),
+            &mut Budget::new(budget),
+            &mut selection,
+        )?;
+        Ok((selection.objects.into_iter().map(|(key, _)| key).collect(), next))
     }
 
-    fn select_objects(
+    /// Selects the objects of `slots` and then their marks, from the position `start` on.
+    fn select_copy(
         &self,
         node: &NodeContext,
         slots: SlotSet,
-        start: &[u8],
+        start: &Bytes,
         budget: &mut Budget,
     ) -> Result<Selection, ReplicaFault> {
-        let mut selection = Selection::default();
-        for record in self.records.range(&node.io.store, Table::Objects, start, &[]) {
-            let (key, object) = record?;
+        let ((mut table, start), mut selection) = (split_position(start), Selection::default());
+        let mut next = self.select(node, slots, (table, &start), budget, &mut selection)?;
+        if table == Table::Objects && next.is_none() {
+            table = Table::Marks;
+            next = self.select(node, slots, (table, &[]), budget, &mut selection)?;
+        }
+        selection.next = next.map(|key| position(table, &key));
+        Ok(selection)
+    }
+
+    /// Adds records of one table to a selection. Returns the first key that exceeds the budget.
+    fn select(
+        &self,
+        node: &NodeContext,
+        slots: SlotSet,
+        (table, start): (Table, &[u8]),
+        budget: &mut Budget,
+        selection: &mut Selection,
+    ) -> Result<Option<Bytes>, ReplicaFault> {
+        for record in self.records.range(&node.io.store, table, start, &[]) {
+            let (key, record) = record?;
             if budget.is_used_up() {
-                selection.next = Some(key);
-                break;
+                return Ok(Some(key));
             }
-            let Some(object) = object else {
+            let Some(record) = record else {
                 budget.skip(key.len());
                 continue;
             };
-            selection.examined += 1;
-            let slot = self.keyspace.slot_of(&key);
+            selection.examined += u32::from(table == Table::Objects);
+            let slot = slot_of(&self.keyspace, table, &key);
             // The copy leaves changed keys to the batches, so that it overtakes appends.
             let is_copy = matches!(self.moves.task, Some((_, Task::Source(_))));
-            if slots.contains(slot) && !(is_copy && self.records.touched.lists(&node.io.store, slot, &key)?) {
-                budget.take(key.len() + object.len());
-                selection.objects.push((key, Some(object)));
+            let is_listed = || self.records.touched.lists(&node.io.store, slot, &position(table, &key));
+            if slots.contains(slot) && !(is_copy && is_listed()?) {
+                selection.add(table, key, Some(record), budget);
             } else {
-                budget.skip(key.len() + object.len());
+                budget.skip(key.len() + record.len());
             }
         }
-        Ok(selection)
+        Ok(None)
     }
 
     /// Selects the keys of `slots` whose last change is after the first of `changes`, and not after the second.
@@ -177,9 +217,8 @@ impl LeaderlessService {
                     selection.next = Some(touched.cursor);
                     return Ok(selection);
                 }
-                let object = self.records.get(store, Table::Objects, &touched.key)?;
-                budget.take(touched.key.len() + object.as_ref().map_or(0, Bytes::len));
-                selection.objects.push((touched.key, object));
+                let record = self.records.get(store, touched.table, &touched.key)?;
+                selection.add(touched.table, touched.key, record, budget);
             }
         }
         Ok(selection)

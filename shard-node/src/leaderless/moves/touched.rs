@@ -1,15 +1,17 @@
-//! The index of the objects that have changed since the source began a move. Only the first replica keeps one.
+//! The index of the objects and marks that have changed since a move began. Only the first replica keeps one.
 
+use super::page::{position, slot_of, split_position};
 use crate::kv::state_machine::{TOUCHED_PREFIX, touched_end, touched_key};
 use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, Bytes};
 use fulcrum_common::keyspace::Keyspace;
+use fulcrum_replication::leaderless::Table;
 use fulcrum_types::{GroupId, Slot, SlotSet, Version};
 
 /// Prefix of the entries that map a key to the number of its last change. No slot has this number.
 const BY_KEY: &[u8] = &[0xff, 0xff];
 
-/// Lists each changed object under its slot and the number of its last change.
+/// Lists each changed record, by its [`position`], under its slot and the number of its last change.
 pub(in crate::leaderless) struct TouchedKeys {
     group: GroupId,
     generation: Generation,
@@ -25,6 +27,7 @@ pub(in crate::leaderless) struct TouchedKeys {
 pub(super) struct Touched {
     /// The position in the index: the slot, the number of the change, and the key.
     pub(super) cursor: Bytes,
+    pub(super) table: Table,
     pub(super) key: Bytes,
 }
 
@@ -46,13 +49,14 @@ impl TouchedKeys {
         self.changes = self.changes.max(floor);
     }
 
-    /// Lists a changed object if its slot is moving away.
-    pub(in crate::leaderless) fn touch(&mut self, store: &mut Store, keyspace: &Keyspace, key: &[u8]) {
+    /// Lists a changed record if its slot is moving away.
+    pub(in crate::leaderless) fn touch(&mut self, store: &mut Store, keyspace: &Keyspace, table: Table, key: &[u8]) {
         let Some(slots) = &self.slots else { return };
-        let slot = keyspace.slot_of(key);
+        let slot = slot_of(keyspace, table, key);
         if !slots.contains(slot) {
             return;
         }
+        let key = &position(table, key)[..];
         // If the read fails, the old entry stays and causes a needless copy.
         if let Ok(Some(previous)) = self.entry_of(store, slot, key) {
             store.delete(Space::State, previous);
@@ -98,8 +102,8 @@ impl TouchedKeys {
         let records = store.range(Space::State, &self.key(start), &self.key(&end));
         records.map(|record| {
             let cursor = record?.0.slice(STATE_PREFIX..);
-            let key = cursor.slice(TOUCHED_PREFIX.min(cursor.len())..);
-            Ok(Touched { cursor, key })
+            let (table, key) = split_position(&cursor.slice(TOUCHED_PREFIX.min(cursor.len())..));
+            Ok(Touched { cursor, table, key })
         })
     }
 

@@ -205,14 +205,55 @@ fn no_write_is_lost_or_returns_while_faults_strike_scales() {
 }
 
 #[test]
-fn a_value_keeps_its_expiry_time_through_moves() {
+fn a_value_keeps_its_expiry_time_through_a_move_from_a_node_with_a_wrong_clock() {
     let mut scene = Scene::new(0, 0, false);
     let (value, expires_at_ms) = (Bytes::from("1"), at(3_600_000).wall_ms);
     let key = scene.begin_move();
     scene.write(&key, Mutation::PutUntil { value, expires_at_ms }, &Bytes::new());
+    scene.world.fast_clock = Some(scene.world.map().replicas(GroupId(1))[0]);
     scene.world.driver_returns_ms = 0;
     scene.complete();
     assert_eq!(scene.read(&key).values, [("1".to_owned(), expires_at_ms)]);
+}
+
+#[test]
+fn retries_and_contexts_work_after_a_key_has_moved_twice() {
+    let mut scene = Scene::new(0, 0, false);
+    let key = scene.begin_move();
+    let [before, during, last] = [(1, "before"), (2, "during"), (3, "last")].map(|(sequence, value)| {
+        let idempotency = IdempotencyKey {
+            client: ClientId(1),
+            sequence: Sequence(sequence),
+            issued_at_ms: 0,
+            low_water: Sequence(0),
+        };
+        let ops = vec![WriteOp::new(key.clone(), Mutation::put(value))];
+        Operation::Write(vec![WriteRequest::new(Some(idempotency), ops)])
+    });
+    let put_and_delete = |scene: &mut Scene, put| {
+        scene.ask(&key, put);
+        let context = scene.read(&key).context;
+        scene.write(&key, Mutation::Delete, &context);
+    };
+    put_and_delete(&mut scene, &before);
+    scene.world.driver_returns_ms = 0;
+    let has_copied = |scene: &Scene| matches!(scene.world.effect(), Some(Effect::Store { .. }));
+    scene.until("the copy is complete", has_copied);
+    scene.world.store_returns_ms = u64::MAX;
+    put_and_delete(&mut scene, &during);
+    scene.ask(&key, &last);
+    let context = scene.read(&key).context;
+    scene.world.store_returns_ms = 0;
+    for groups in [None, Some(1)] {
+        groups.into_iter().for_each(|groups| scene.scale(groups));
+        scene.complete();
+        for put in [&before, &during, &last] {
+            scene.ask(&key, put);
+        }
+        assert_eq!(scene.values(&key), ["last"]);
+    }
+    scene.write(&key, Mutation::Delete, &context);
+    assert_eq!(scene.values(&key), [""; 0]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) static ALL: [Scenario; 14] = [
     },
     Scenario {
         id: "fast-clock",
-        title: "the wall clock of one replica is an hour ahead",
+        title: "the wall clocks of two replicas are an hour ahead",
         groups: THREE,
         leaderless: Some((LastWriterWins, 1, 1)),
         script: fast_clock,
@@ -220,10 +220,14 @@ fn siblings(stage: &mut Stage) -> Outcome {
 }
 
 fn fast_clock(stage: &mut Stage) -> Outcome {
-    if let Some(host) = stage.world.hosts.get_mut(&N3) {
-        host.clock.set_wall_offset(HOUR_MS);
+    // The majority would correct a single wrong clock.
+    for (node, until_next) in [(N2, 5 * SEC), (N3, 0)] {
+        if let Some(host) = stage.world.hosts.get_mut(&node) {
+            host.clock.set_wall_offset(HOUR_MS);
+        }
+        stage.say(format!("the wall clock of {node} is an hour ahead"));
+        stage.pass(until_next);
     }
-    stage.say("the wall clock of n3 is an hour ahead");
     stage.isolate(N3);
     stage.write(N3, "2")?;
     stage.pass(5 * SEC);

@@ -1,18 +1,20 @@
-//! The clients of a leaderless keyspace. Each sends every call to a random replica.
+//! The clients of a leaderless keyspace. Every second client sends its writes by the router's retry policy
+//! ([`Attempts`]). All other attempts go to a random replica, like retries through other routers. Some attempts arrive
+//! seconds late, and some acknowledged writes arrive again.
 //!
 //! A response that arrives after its client has given up still counts, both for the ledger and for the session.
 
 use super::ledger::{
     Acknowledgement, Guarantees, Kind, Replaced, SessionView, Violation, amount_of, increments_in, value_of,
 };
-use super::{BOUND_BY_REPAIR, LeaderlessEvent, RETRIED, SIBLINGS};
+use super::{BOUND_BY_REPAIR, DUPLICATED, LeaderlessEvent, RETRIED, SIBLINGS};
 use crate::sim::host::Caller;
 use crate::sim::network::Endpoint;
 use crate::sim::plan::Profile;
 use crate::sim::time::{MS, SEC, Time, WALL_ORIGIN_MS};
 use crate::sim::world::{SimulationEvent, World};
 use bytes::Bytes;
-use fulcrum_replication::leaderless::context_lacks_sibling;
+use fulcrum_common::routing::{AttemptError, Attempts, Next, RequestKind, RoutingView};
 use fulcrum_types::{
     Answer, Answered, ClientId, Conflicts, ErrorAction, GroupId, GroupRequest, IdempotencyKey, KeyspaceId, Level,
     Mutation, NodeId, Operation, Query, ReadRequest, Receipt, RequestError, Sequence, Siblings, StalenessBasis,
@@ -82,6 +84,8 @@ pub(super) struct Call {
     /// The quorum of the request. 0 selects that of the keyspace.
     quorum: u32,
     attempts: u32,
+    /// The retry state of a write that goes through a router, and the node of its latest attempt.
+    route: Option<(Attempts, NodeId)>,
     /// The number of the first attempt's call. It is the sequence number of the idempotency key.
     first: u64,
     began: Time,
@@ -99,11 +103,23 @@ impl Call {
             wish,
             quorum,
             attempts: 0,
+            route: None,
             first: 0,
             began: 0,
             views: Vec::new(),
             is_final: false,
         }
+    }
+
+    fn writes(&self) -> &[KeyWrite] {
+        match &self.wish {
+            Wish::Write(writes) => writes,
+            Wish::Get(..) | Wish::Scan(..) => &[],
+        }
+    }
+
+    fn has_increment(&self) -> bool {
+        self.writes().iter().any(|write| write.kind == Kind::Increment)
     }
 }
 
@@ -145,7 +161,19 @@ impl World {
             true => self.leaderless.rng.range(least.into(), factor.into()) as u32,
             false => 0,
         };
-        self.send_leaderless(Call::new(client, group, wish, quorum));
+        let mut call = Call::new(client, group, wish, quorum);
+        if writes && client.is_multiple_of(2) {
+            let idempotent = !call.has_increment();
+            let mut attempts = Attempts::new(group, RequestKind::Write { idempotent }, 0);
+            if let Next::Send(node) = attempts.next(&self.view_of(client)) {
+                call.route = Some((attempts, node));
+            }
+        }
+        self.send_leaderless(call, true);
+    }
+
+    fn view_of(&self, client: usize) -> RoutingView {
+        RoutingView::new(self.map_at(Endpoint::Client(client as u64)))
     }
 
     /// Draws a write with the client's newest context, an older one, or none.
@@ -170,11 +198,13 @@ impl World {
         }
     }
 
-    /// Sends an attempt to a random replica in the map of the client's router.
-    fn send_leaderless(&mut self, mut call: Call) {
+    /// Sends an attempt to a replica in the map of the client's router.
+    fn send_leaderless(&mut self, mut call: Call, is_awaited: bool) {
         let (client, from) = (call.client, Endpoint::Client(call.client as u64));
         let map = self.map_at(from);
-        let to = self.leaderless.rng.one_of(map.replicas(call.group));
+        let random = self.leaderless.rng.one_of(map.replicas(call.group));
+        let to = call.route.as_ref().map_or(random, |(_, node)| *node);
+        let is_late = !is_awaited || (self.hostile && !call.writes().is_empty() && self.leaderless.rng.percent(3));
         let timeout = self.leaderless.rng.range(100 * MS, SEC);
         let request = GroupRequest {
             keyspace: KeyspaceId(1),
@@ -188,16 +218,21 @@ impl World {
             format!("{from} sends call {number} to {to}: {:?}", request.operation)
         });
         self.leaderless.calls.insert(number, call);
-        self.leaderless.clients[client].awaited = Some(number);
-        // A client can give up before the deadline, like a router that turns to another replica.
-        let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
-        self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
-        // The network never duplicates a request, because an error would then not prove that it had no effect.
-        let mut request = Some(request);
-        self.transmit(from, Endpoint::Node(to), || {
-            let (request, caller) = (request.take()?, Caller::Leaderless { client, number });
-            Some(SimulationEvent::Request { to, caller, request })
-        });
+        if is_awaited {
+            self.leaderless.clients[client].awaited = Some(number);
+            // A client can give up before the deadline, like a router that turns to another replica.
+            let gives_up_after = self.leaderless.rng.range(timeout / 4, timeout + 50 * MS);
+            self.plan_leaderless(gives_up_after, LeaderlessEvent::Silence(number));
+        }
+        let caller = Caller::Leaderless { client, number };
+        let event = SimulationEvent::Request { to, caller, request };
+        if is_late {
+            let delay = self.leaderless.rng.skewed(10 * MS, 3 * SEC);
+            return self.queue.at(self.now + delay, event);
+        }
+        // A duplicate is an attempt of its own, because an error would otherwise not prove that it had no effect.
+        let mut event = Some(event);
+        self.transmit(from, Endpoint::Node(to), || event.take());
     }
 
     /// Enters an attempt into the ledger, and returns its operation.
@@ -242,7 +277,7 @@ impl World {
         };
         if self.leaderless.clients[call.client].awaited == Some(number) {
             self.leaderless.tally.unknown += 1;
-            self.repeat_or_continue(call.clone());
+            self.repeat_or_continue(call.clone(), AttemptError::Lost("silence".into()));
         }
     }
 
@@ -260,26 +295,55 @@ impl World {
             return;
         }
         let tally = &mut self.leaderless.tally;
-        match result.as_ref().map_err(RequestError::action) {
+        match result {
             Ok(_) => tally.ok += 1,
-            Err(ErrorAction::CheckOutcome) => {
-                tally.unknown += 1;
-                return self.repeat_or_continue(call);
-            }
+            Err(error) if error.action() == ErrorAction::CheckOutcome => tally.unknown += 1,
             Err(_) => tally.failed += 1,
         }
+        if let Err(error) = result {
+            return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
+        }
         self.continue_client(call.client);
+        // A replica recognises a repeated increment only by the marks of a quorum.
+        let chosen = self.plan.leaderless.as_ref().expect("clients need a plan");
+        let keeps_marks =
+            self.leaderless.ledger.writes_overlap && !chosen.loses_too_many_disks && !chosen.hides_older_disks;
+        if self.may_send_again(&call) && (keeps_marks || !call.has_increment()) && self.leaderless.rng.percent(10) {
+            self.record.reached(DUPLICATED);
+            self.send_leaderless(Call { route: None, ..call }, false);
+        }
     }
 
-    /// Repeats a write with an unknown outcome. Increments are not idempotent, so a client never repeats them.
-    fn repeat_or_continue(&mut self, call: Call) {
-        let may_repeat = |write: &KeyWrite| write.kind != Kind::Increment && self.leaderless.ledger.has_room(write.key);
-        let repeats = matches!(&call.wish, Wish::Write(writes) if writes.iter().all(may_repeat));
-        if !repeats || !self.load || call.attempts == ATTEMPTS {
+    fn may_send_again(&self, call: &Call) -> bool {
+        let has_room = |write: &KeyWrite| self.leaderless.ledger.has_room(write.key);
+        self.load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
+    }
+
+    /// Repeats a write if its retry policy says so. A client without a router repeats a put or a delete with an unknown
+    /// outcome.
+    fn repeat_or_continue(&mut self, mut call: Call, failure: AttemptError) {
+        let view = self.view_of(call.client);
+        let repeats = match &mut call.route {
+            Some((attempts, node)) => {
+                let next = match attempts.after(&view, *node, failure, Duration::ZERO) {
+                    Next::Pause(_) => attempts.next(&view),
+                    next => next,
+                };
+                if let Next::Send(next) = next {
+                    *node = next;
+                }
+                matches!(next, Next::Send(_))
+            }
+            None => match failure {
+                AttemptError::Rejected(error) if error.action() != ErrorAction::CheckOutcome => false,
+                _ => !call.has_increment(),
+            },
+        };
+        if !repeats || !self.may_send_again(&call) {
             return self.continue_client(call.client);
         }
         self.record.reached(RETRIED);
-        self.send_leaderless(call);
+        self.send_leaderless(call, true);
     }
 
     fn continue_client(&mut self, client: usize) {
@@ -431,11 +495,9 @@ impl World {
         }
         let session = Some(call.views[key]).filter(|_| level == Level::Session);
         let bound = receipt.staleness.filter(|_| self.plan.profile != Profile::BeyondBound);
-        // An eventual read does not wait for a missing sibling, which may have replaced an acknowledged write.
-        let is_incomplete = level == Level::Eventual && context_lacks_sibling(&object.context);
         let guarantees = Guarantees {
             began: call.began,
-            quorum: if is_incomplete { 0 } else { quorum },
+            quorum,
             staleness: bound.map(|bound| bound.as_nanos() as Time),
             session: session.unwrap_or_default(),
             is_final: call.is_final,

@@ -9,7 +9,8 @@
 //! - the writes that were acknowledged before it began, if both quorums add up to more than N
 //! - the writes that were acknowledged before its staleness bound
 //!
-//! A read must not return a value that one of these writes, or one of its own values, has replaced.
+//! A read must not return a value that one of these writes, or one of its own values, has replaced. All attempts of a
+//! request are one write: a client that has seen one attempt replaces them all, and a late attempt replaces nothing.
 //!
 //! **Lost writes.** An acknowledged write may be lost only if both of the following happened after the write began.
 //! Every replica that acknowledged it lost its data. W replicas of its group were without their data at the same time.
@@ -47,6 +48,8 @@ pub enum Kind {
 pub struct Replaced {
     /// These writes must disappear.
     pub surely: Writes,
+    /// The client has seen these writes themselves, so all their attempts must disappear.
+    pub seen: Writes,
     /// These writes may disappear. They include the other attempts of repeated writes.
     pub possibly: Writes,
 }
@@ -135,6 +138,8 @@ pub struct Ledger {
     pub wall_error: Time,
     conflicts: Conflicts,
     factor: u32,
+    /// Whether any two write quorums overlap.
+    pub writes_overlap: bool,
 }
 
 fn numbers(mut writes: Writes) -> impl Iterator<Item = usize> {
@@ -208,6 +213,7 @@ impl Ledger {
             keys: keys.collect(),
             conflicts: chosen.keyspace.conflicts,
             factor: chosen.keyspace.replication_factor,
+            writes_overlap: 2 * chosen.keyspace.write_quorum > chosen.keyspace.replication_factor,
             ..Self::default()
         }
     }
@@ -282,6 +288,7 @@ impl Ledger {
         write.replaces.surely |= stored;
         Replaced {
             surely: write.replaces.surely | if is_only_attempt { write.attempts } else { 0 },
+            seen: if write.kind == Kind::Delete { 0 } else { 1 << number },
             possibly: write.replaces.possibly | write.attempts,
         }
     }
@@ -292,6 +299,7 @@ impl Ledger {
         let key = &self.keys[key];
         Replaced {
             surely: values | key.union(values, |write| write.replaces.surely),
+            seen: values,
             possibly: key.union(values, |write| write.attempts | write.replaces.possibly),
         }
     }
@@ -346,12 +354,9 @@ impl Ledger {
             self.check_reflects(of, values, required, now)
                 .map_err(|reason| (property, format!("{reason}; {read:?}")))?;
         }
-        // Replicas disagree on expiry, and a read shows only one attempt of a request. A lost disk can take the only
-        // copy of the write that replaced a value.
+        // Replicas disagree on expiry. A lost disk can take the only copy of the write that replaced a value.
         let may_return = of.select(|write| {
-            matches!(write.kind, Kind::Put(Some(_)))
-                || write.attempts.count_ones() > 1
-                || self.losses_after(of.group, write.began).next().is_some()
+            matches!(write.kind, Kind::Put(Some(_))) || self.losses_after(of.group, write.began).next().is_some()
         });
         let hides_values = self.conflicts == Conflicts::LastWriterWins && self.expired(of, now) != 0;
         match numbers(values & read.session.gone & !may_return).next() {
@@ -373,7 +378,8 @@ impl Ledger {
         of.returned |= values;
         for number in numbers(values) {
             let write = &of.writes[number];
-            if let Some(other) = numbers(values & !(1 << number) & (write.attempts | write.replaces.surely)).next() {
+            let excluded = write.attempts | write.replaces.surely | of.with_attempts(write.replaces.seen);
+            if let Some(other) = numbers(values & !(1 << number) & excluded).next() {
                 let (one, other) = (of.describe(number), of.describe(other));
                 let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
                 return Err(("convergence (replaced value returned)", reason));
@@ -394,15 +400,25 @@ impl Ledger {
             _ => values | hidden,
         };
         let explained = key.with_attempts(witnesses | key.union(witnesses, |write| write.replaces.possibly));
+        // A replica that accepts a write without its peers cannot know that an attempt is late.
+        let is_unchecked = |write: &Write| {
+            let has_lost_marks = self
+                .losses_after(key.group, write.began)
+                .any(|loss| loss.exceeds_quorum);
+            write.attempts.count_ones() > 1 && (!self.writes_overlap || has_lost_marks)
+        };
+        let unchecked = key.select(|write| self.conflicts == Conflicts::LastWriterWins && is_unchecked(write));
+        let replacers = witnesses | (explained & unchecked & !key.rejected);
         let shown = || format!("{:?}", numbers(values).collect::<Vec<_>>());
         for number in numbers(required) {
             let write = &key.writes[number];
-            if let Some(old) = numbers(values & write.replaces.surely).next() {
+            let replaced = write.replaces.surely | (key.with_attempts(write.replaces.seen) & !unchecked);
+            if let Some(old) = numbers(values & replaced).next() {
                 let (old, new) = (key.describe(old), key.describe(number));
                 return Err(format!("a read returned {old}, although {new} replaced it"));
             }
             let may_replace = |other: usize| self.may_replace_without_context(key, &key.writes[other], write);
-            if explained & 1 << number == 0 && !numbers(witnesses).any(may_replace) {
+            if explained & 1 << number == 0 && !numbers(replacers).any(may_replace) {
                 let (write, values) = (key.describe(number), shown());
                 return Err(format!("a read with the writes {values} lacks {write}"));
             }
@@ -419,8 +435,19 @@ impl Ledger {
             _ => return false,
         };
         let first = numbers(old.attempts).next().map_or(old, |first| &key.writes[first]);
-        let ended = new.acknowledged.as_ref().filter(|_| new.attempts.count_ones() == 1);
-        ended.is_none_or(|done| done.at + margin >= first.began)
+        self.ended(key, new).is_none_or(|at| at + margin >= first.began)
+    }
+
+    /// Returns the time from which no attempt of a write may take effect.
+    fn ended(&self, key: &Key, write: &Write) -> Option<Time> {
+        let attempts = numbers(write.attempts).map(|number| &key.writes[number]);
+        let is_found = |one: &&Write| {
+            write.attempts.count_ones() == 1 || (self.writes_overlap && !self.may_be_lost(key.group, one))
+        };
+        attempts
+            .filter(is_found)
+            .filter_map(|one| Some(one.acknowledged.as_ref()?.at))
+            .min()
     }
 
     /// Returns the writes whose time to live may have passed on some wall clock.
@@ -495,6 +522,15 @@ mod tests {
         write(&mut ledger, Kind::Put(None), Replaced::default());
         write(&mut ledger, Kind::Put(None), first);
         assert_eq!(allowed(&mut ledger), [0b110]);
+    }
+
+    #[test]
+    fn no_attempt_of_a_replaced_write_may_return() {
+        let mut ledger = ledger(Conflicts::Siblings);
+        let first = write(&mut ledger, Kind::Put(None), Replaced::default());
+        write(&mut ledger, Kind::Put(None), first);
+        ledger.begin(0, Kind::Put(None), 0, Replaced::default(), Some(0));
+        assert_eq!(allowed(&mut ledger), [0b010]);
     }
 
     #[test]

@@ -31,6 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const SIBLINGS: &str = "read with siblings";
 /// Event name: a client repeated a write whose outcome was unknown.
 pub const RETRIED: &str = "write repeated";
+/// Event name: the network delivered an acknowledged write again.
+pub const DUPLICATED: &str = "late duplicate";
 /// Event name: placement replaced a replica.
 pub const REPLACED: &str = "replica replaced";
 /// Event name: a node started on an older copy of its disk.

@@ -55,6 +55,8 @@ pub(super) struct World {
     pub(super) settings: Settings,
     /// How far the wall clocks of all nodes are ahead.
     pub(super) all_ahead_ms: u64,
+    /// The wall clock of this node is 2 h ahead.
+    pub(super) fast_clock: Option<NodeId>,
 }
 
 impl World {
@@ -82,6 +84,7 @@ impl World {
             uninformed: None,
             settings: SETTINGS,
             all_ahead_ms: 0,
+            fast_clock: None,
         };
         world.store_map(map);
         (1..=NODES).for_each(|node| world.start(NodeId(node), 0));
@@ -258,6 +261,7 @@ impl World {
     fn iterate(&mut self, id: NodeId, event: Event) {
         let (mut now, mut out) = (at(self.ms), Vec::new());
         now.wall_ms += self.all_ahead_ms;
+        now.wall_ms += if self.fast_clock == Some(id) { 7_200_000 } else { 0 };
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.handle(now, event);
         while node.end_iteration(now, &mut out) {}

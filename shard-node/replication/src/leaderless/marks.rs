@@ -1,0 +1,372 @@
+//! Marks make all attempts of a write the same write, wherever and whenever they arrive.
+//!
+//! Two replicas can each accept an attempt, so a write can have several *copies* with different dots. A causal context
+//! covers only the copy that its client has seen. Replicas therefore also identify writes by their [`Request`], and
+//! keep a [`Mark`] for each request that an object no longer shows.
+//!
+//! - A write marks the requests that it replaces. Its marks travel with its dot, so every replica gets them.
+//! - An attempt of a request that has a copy or a mark changes nothing.
+//! - A replica drops a copy of a replaced request.
+//! - Some reads and writes must not rely on one replica's marks. They first send an [`Inquiry`] to the peers.
+
+use super::codec::{Decoder, Encode, mix, mix_bytes};
+use super::contract::{Fault, Store, Table};
+use super::core::{Core, Step};
+use super::message::{Body, Entry, Header, Known};
+use super::object::{Content, Object, Tombstone, Version};
+use super::records::Loaded;
+use bytes::Bytes;
+use fulcrum_types::{Conflicts, Dot, IdempotencyKey, Mono, NodeId, Now, SLOTS, Slot, VersionVector};
+use std::collections::BTreeSet;
+
+/// A request's hash starts with this many bits of its key's slot.
+const SLOT_BITS: u32 = (SLOTS as u64).ilog2();
+/// Maximum size of the objects in the response to an inquiry.
+const KNOWN_BYTES: usize = 4 * 1024 * 1024;
+/// One dot carries at most this many imported marks.
+const IMPORTS_PER_DOT: usize = 64;
+
+/// Names the write of one key in one client request. It is the same in all attempts, however a batch is split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Request {
+    /// The slot of the key, followed by a hash of the client and the key.
+    pub hash: u64,
+    /// The sequence number of the idempotency key.
+    pub sequence: u64,
+}
+
+impl Request {
+    /// `earlier` counts the writes of the same key that precede this one in its batch.
+    pub(super) fn new(idempotency: IdempotencyKey, key: &[u8], slot: Slot, earlier: u64) -> Self {
+        let hash = mix_bytes(mix(mix(0, idempotency.client.0), earlier), key);
+        Self {
+            hash: u64::from(slot.0) << (u64::BITS - SLOT_BITS) | hash >> SLOT_BITS,
+            sequence: idempotency.sequence.0,
+        }
+    }
+
+    /// The slot of the written key.
+    #[must_use]
+    pub fn slot(self) -> Slot {
+        Slot((self.hash >> (u64::BITS - SLOT_BITS)) as u16)
+    }
+
+    /// Decodes a key of [`Table::Marks`].
+    #[must_use]
+    pub fn from_key(key: &[u8]) -> Option<Self> {
+        let (hash, sequence) = key.split_first_chunk()?;
+        Some(Self {
+            hash: u64::from_be_bytes(*hash),
+            sequence: u64::from_be_bytes(sequence.try_into().ok()?),
+        })
+    }
+
+    fn key(self) -> [u8; 16] {
+        (u128::from(self.hash) << 64 | u128::from(self.sequence)).to_be_bytes()
+    }
+
+    pub(super) fn write(self, out: &mut Vec<u8>) {
+        out.fixed(self.hash);
+        out.number(self.sequence);
+    }
+
+    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
+        let (hash, sequence) = (from.fixed()?, from.number()?);
+        Some(Self { hash, sequence })
+    }
+}
+
+/// States that a request was applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Mark {
+    pub request: Request,
+    /// Whether another write has replaced it.
+    pub is_replaced: bool,
+}
+
+impl Mark {
+    pub(super) fn applied(request: Request) -> Self {
+        let is_replaced = false;
+        Self { request, is_replaced }
+    }
+
+    pub(super) fn replaced(request: Request) -> Self {
+        let is_replaced = true;
+        Self { request, is_replaced }
+    }
+
+    pub(super) fn write_all(out: &mut Vec<u8>, marks: &[Self]) {
+        out.list(marks, |out, mark| mark.write(out));
+    }
+
+    pub(super) fn write(self, out: &mut Vec<u8>) {
+        self.request.write(out);
+        out.flag(self.is_replaced);
+    }
+
+    pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
+        let (request, is_replaced) = (Request::read(from)?, from.flag()?);
+        Some(Self { request, is_replaced })
+    }
+}
+
+/// A record of [`Table::Marks`].
+struct Stored {
+    is_replaced: bool,
+    stored_at_ms: u64,
+    /// The write that carries the mark. `None` if the replica has the mark before it has that dot.
+    dot: Option<Dot>,
+}
+
+impl Stored {
+    fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(24);
+        out.flag(self.is_replaced);
+        out.number(self.stored_at_ms);
+        out.optional(self.dot, Encode::dot);
+        out.into()
+    }
+
+    fn decode(record: &Bytes) -> Option<Self> {
+        Decoder::whole(record, |from| {
+            Some(Self {
+                is_replaced: from.flag()?,
+                stored_at_ms: from.number()?,
+                dot: from.optional(Decoder::dot)?,
+            })
+        })
+    }
+}
+
+/// Asks the peers which of some marks they have.
+#[derive(Debug, Default)]
+pub(super) struct Inquiry {
+    /// Each mark with its key.
+    pub marks: BTreeSet<(Bytes, Mark)>,
+    pub asked: Option<Mono>,
+    /// The peers whose marks this replica now has.
+    pub responders: Vec<NodeId>,
+}
+
+impl Inquiry {
+    pub(super) fn count(&mut self, responder: Option<NodeId>) {
+        let responder = responder.filter(|node| !self.responders.contains(node));
+        self.responders.extend(responder);
+    }
+}
+
+/// Progress of the removal of old marks.
+#[derive(Debug)]
+pub(super) enum MarkSweep {
+    /// The last pass ended at this time.
+    Ended(Mono),
+    /// A pass continues at this key.
+    At(Bytes),
+}
+
+impl Step<'_> {
+    fn stored_mark(&mut self, request: Request) -> Result<Option<Stored>, Fault> {
+        let record = self.store.get(Table::Marks, &request.key())?;
+        let decode = |record| Stored::decode(&record).ok_or(Fault::Damaged(Table::Marks));
+        record.map(decode).transpose()
+    }
+
+    /// Whether the replica has this mark, or one that implies it.
+    pub(super) fn has_mark(&mut self, mark: Mark) -> Result<bool, Fault> {
+        let stored = self.stored_mark(mark.request)?;
+        Ok(stored.is_some_and(|stored| stored.is_replaced || !mark.is_replaced))
+    }
+}
+
+impl Core {
+    /// Stores the marks of the write `dot`.
+    pub(super) fn remember(&mut self, step: &mut Step<'_>, dot: Option<Dot>, marks: &[Mark]) -> Result<(), Fault> {
+        for mark in marks.iter().filter(|_| !planted!(self, ForgetRequests)) {
+            let news = (mark.is_replaced, dot.is_some());
+            let old = match news {
+                (true, true) => None,
+                _ => step.stored_mark(mark.request)?,
+            };
+            if old.is_some_and(|old| (old.is_replaced, old.dot.is_some()) >= news) {
+                continue;
+            }
+            let stored = Stored {
+                is_replaced: mark.is_replaced,
+                stored_at_ms: step.now.wall_ms,
+                dot,
+            };
+            step.store.set(Table::Marks, &mark.request.key(), Some(stored.encode()));
+            self.disk.dirty = true;
+        }
+        Ok(())
+    }
+
+    /// Stores a page of a full copy. Marks above `floor` arrive with their writes. Without its write, a mark would make
+    /// the replica acknowledge a retry of a write that it lacks.
+    pub(super) fn copy_marks(
+        &mut self,
+        step: &mut Step<'_>,
+        entries: &[Entry],
+        floor: &VersionVector,
+    ) -> Result<(), Fault> {
+        for entry in entries {
+            let decoded = Request::from_key(&entry.key).zip(Stored::decode(&entry.object));
+            if let Some((request, Stored { is_replaced, dot, .. })) = decoded
+                && dot.is_some_and(|dot| floor.covers(dot))
+            {
+                self.remember(step, dot, &[Mark { request, is_replaced }])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks requests that another group has applied, as writes without a key. Slot moves use this.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn import_marks(&mut self, now: Now, requests: &[Request], store: &mut dyn Store) -> Result<(), Fault> {
+        let effects = &mut Vec::new();
+        let step = &mut self.begin_step(now, store, effects);
+        for requests in requests.chunks(IMPORTS_PER_DOT) {
+            let mut entry = Entry::new(Bytes::new(), Bytes::new());
+            let marks = requests.iter().copied().map(Mark::applied).collect();
+            entry.dots.push((self.next_dot(), marks));
+            self.replicate_entry(step, entry)?;
+        }
+        Ok(())
+    }
+
+    /// The versions that may be copies of a replaced request. Such a copy is concurrent with the replacing write, so it
+    /// is never alone. Once all replicas have a copy, a replacing write removes it directly.
+    pub(super) fn doubted<'a>(&'a self, object: &'a Object) -> impl Iterator<Item = (&'a Version, Request)> {
+        let is_doubted = |version: &&Version| {
+            let is_imported = version.value().is_some_and(|value| value.origin.is_some());
+            object.versions.len() > 1 && !is_imported && !self.state.floor.covers(version.dot)
+        };
+        let versions = object.versions.iter().filter(is_doubted);
+        versions.filter_map(|version| Some((version, version.request?)))
+    }
+
+    /// Removes the copies of replaced and expired requests, by a write.
+    pub(super) fn drop_copies(&mut self, step: &mut Step<'_>, key: &Bytes, loaded: &mut Loaded) -> Result<(), Fault> {
+        let (object, mut copies) = (&mut loaded.object, Vec::new());
+        for (version, request) in self.doubted(object) {
+            let has_expired = |other: &Version| other.request == Some(request) && !other.has_data();
+            if (version.has_data() && object.versions.iter().any(has_expired))
+                || step.has_mark(Mark::replaced(request))?
+            {
+                copies.push(version.dot);
+            }
+        }
+        // Under `last_writer_wins`, two requests in flight can each replace a copy of the other. One must stay.
+        let remains = |version: &Version| version.written_at_ms > 0 && !copies.contains(&version.dot);
+        let may_drop = self.options.conflicts == Conflicts::Siblings || object.versions.iter().any(remains);
+        if copies.is_empty() || !may_drop {
+            return Ok(());
+        }
+        object.versions.retain(|version| !copies.contains(&version.dot));
+        let dot = self.add_version(object, 0, Content::Deleted(Tombstone::default()));
+        self.save(step, key, loaded);
+        self.replicate(step, key, &[dot], loaded)
+    }
+
+    /// Sends an inquiry to all members, unless it was sent less than `retry_after` ago.
+    pub(super) fn inquire(&mut self, step: &mut Step<'_>, id: u64, inquiry: &mut Inquiry) -> Result<(), Fault> {
+        let now = step.now.mono;
+        if inquiry.asked.is_some_and(|at| now.since(at) < self.options.retry_after) {
+            return Ok(());
+        }
+        let (is_repeated, mut marks) = (inquiry.asked.replace(now).is_some(), Vec::new());
+        for (key, mark) in &inquiry.marks {
+            // A response can be too large for one message. The next one omits what has arrived.
+            if !is_repeated || !step.has_mark(*mark)? {
+                marks.push((key.clone(), *mark));
+            }
+        }
+        self.ask_members(now, &Body::Inquire { id, marks }.encode());
+        Ok(())
+    }
+
+    /// Returns each mark that this replica has, with the object that shows the effect of the marking write.
+    pub(super) fn on_inquire(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        id: u64,
+        marks: Vec<(Bytes, Mark)>,
+    ) -> Result<(), Fault> {
+        let (mut entries, mut bytes, mut is_complete) = (Vec::new(), 0, true);
+        for (key, mark) in marks.into_iter().filter(|_| self.state.ready) {
+            if !step.has_mark(mark)? {
+                continue;
+            }
+            let mut entry = Entry::new(key.clone(), step.record(&key)?);
+            entry.marks.push(mark);
+            bytes += entry.size();
+            if bytes > KNOWN_BYTES && !entries.is_empty() {
+                is_complete = false;
+                break;
+            }
+            entries.push(entry);
+        }
+        let known = Known {
+            id,
+            responder: self.responder(),
+            objects: self.objects(entries),
+            is_complete,
+        };
+        self.peer(from).post(Body::Known(known).encode());
+        Ok(())
+    }
+
+    pub(super) fn on_known(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        known: &Known,
+    ) -> Result<(), Fault> {
+        self.peer(from).answered();
+        let sender = self.sender(header, &known.objects);
+        let Some(sender) = sender.filter(|_| self.counts_for_reads(from, known.responder)) else {
+            return Ok(());
+        };
+        let mut counts = known.is_complete;
+        for entry in &known.objects.entries {
+            counts &= self.merge_entry(step, &sender, entry)?.is_some();
+        }
+        let responder = counts.then_some(from);
+        self.resume_attempts(step, known.id, responder)?;
+        self.resume_inquiring_read(step, known.id, responder, !known.objects.entries.is_empty())
+    }
+
+    /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`.
+    pub(super) fn sweep_marks(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
+        let start = match &self.mark_sweep {
+            MarkSweep::Ended(at) if step.now.mono.since(*at) < self.options.remember_for => return Ok(()),
+            MarkSweep::Ended(_) => Bytes::new(),
+            MarkSweep::At(key) => key.clone(),
+        };
+        let until_ms = self.forget_until_ms(step.own_wall_ms);
+        let (records, next) = step.records(Table::Marks, (&start, &[]), limit, usize::MAX)?;
+        for (key, record) in records {
+            let stored = Stored::decode(&record).ok_or(Fault::Damaged(Table::Marks))?;
+            if stored.stored_at_ms < until_ms {
+                step.store.set(Table::Marks, &key, None);
+                self.disk.dirty = true;
+            }
+        }
+        self.mark_sweep = next.map_or(MarkSweep::Ended(step.now.mono), MarkSweep::At);
+        Ok(())
+    }
+
+    /// Marks from before this time are old by the clocks of all replicas. A replica that is down or cut off can hold a
+    /// copy, so only a report whose writes this replica has can advance the time.
+    fn forget_until_ms(&self, own_wall_ms: u64) -> u64 {
+        let reported = |node: &NodeId| Some(self.peers.get(node)?.covered.as_ref()?.wall_ms);
+        let partners = self.partners();
+        let clocks = partners.iter().map(|node| reported(node).unwrap_or(0));
+        let remember_ms = u64::try_from(self.options.remember_for.as_millis()).unwrap_or(u64::MAX);
+        clocks.fold(own_wall_ms, u64::min).saturating_sub(remember_ms)
+    }
+}
