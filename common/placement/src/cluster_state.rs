@@ -147,8 +147,8 @@ impl GroupEntry {
             || self.configuration.is_in_sync(node)
     }
 
-    /// Whether the group has no primary. Its replicas join the in-sync set themselves, and leave it together with
-    /// `replicas`. A dead replica therefore stays in the set.
+    /// Whether the group has no primary. Its replicas join the in-sync set themselves, and leave it with `placed`.
+    /// A dead replica therefore stays in the set.
     pub(crate) fn is_leaderless(&self) -> bool {
         self.write_quorum.is_some()
     }

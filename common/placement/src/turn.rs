@@ -92,13 +92,16 @@ impl<'a> Turn<'a> {
             if self.touched.contains(id) {
                 continue;
             }
-            let removable = self.abandoned(group).or_else(|| self.needless(*id, group));
+            let abandoned = self.abandoned(group);
+            let removable = abandoned.or_else(|| self.needless(*id, group));
             let Some(node) = removable.or_else(|| self.in_the_way(group)) else {
                 continue;
             };
             let c = &group.configuration;
             let replicas: Vec<NodeId> = c.replicas.iter().copied().filter(|n| *n != node).collect();
-            let goes = |n: &NodeId| *n == node && (group.is_leaderless() || !c.is_in_sync(*n));
+            // With W = 1, a leaderless member can have the only copy of a write. It hands over, and then removes itself.
+            let is_evicted = abandoned.is_some() || group.write_quorum.is_some_and(|quorum| quorum > 1);
+            let goes = |n: &NodeId| *n == node && (is_evicted || !c.is_in_sync(*n));
             let placed = group.placed.iter().copied().filter(|n| !goes(n)).collect();
             self.place(*id, placed, replicas, Reason::Remove, effects);
         }

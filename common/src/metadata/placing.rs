@@ -128,10 +128,10 @@ impl ClusterStore {
             replicas: change.replicas.clone(),
             ..current
         };
-        // A leaderless group has no primary that could remove the member.
+        // A leaderless group has no primary that could remove the member. A member that keeps its data removes itself.
         if map.is_leaderless(change.group) {
             let in_sync = &mut configuration.in_sync;
-            in_sync.retain(|member| change.replicas.contains(&member.node));
+            in_sync.retain(|member| change.placed.contains(&member.node));
         }
         let mut ops = changes(&self.map_keys, &map, &changed)?;
         ops.push(Op::put(key.clone(), encode_configuration(&key, &configuration)?));

@@ -109,6 +109,15 @@ impl LeaderlessService {
         self.propose(node, proposal);
     }
 
+    /// Starts to remove this replica from the in-sync set of the configuration `version`.
+    pub(super) fn remove_self(&mut self, node: &mut NodeContext, version: ConfigVersion) {
+        let mut proposal = self.membership.configuration.clone();
+        if proposal.version == version {
+            proposal.in_sync.retain(|member| member.node != node.io.node);
+            self.propose(node, proposal);
+        }
+    }
+
     /// Starts to replace all members of the configuration `version`, after they have lost their data.
     pub(super) fn begin_timeline(
         &mut self,
@@ -134,7 +143,7 @@ impl LeaderlessService {
     fn propose(&mut self, node: &mut NodeContext, proposal: GroupConfiguration) {
         let membership = &mut self.membership;
         let is_busy = membership.proposal.is_some() || membership.attempt.is_some();
-        if !is_busy && proposal.replicas.contains(&node.io.node) {
+        if !is_busy && proposal.replicas.contains(&node.io.node) == proposal.is_in_sync(node.io.node) {
             node.io.store.anchor(self.id);
             membership.proposal = Some((node.io.store.require(Durability::Synced), proposal));
         }
@@ -168,7 +177,9 @@ impl LeaderlessService {
         match outcome {
             CasOutcome::Won(configuration) => {
                 let (group, admitted) = (self.id, node.io.node);
-                node.observe(Observation::Admitted { group, node: admitted });
+                if configuration.is_in_sync(admitted) {
+                    node.observe(Observation::Admitted { group, node: admitted });
+                }
                 self.adopt(node, now, configuration)
             }
             CasOutcome::Lost(configuration) => self.adopt(node, now, configuration),
@@ -187,7 +198,8 @@ impl LeaderlessService {
         if !membership.is_confirmed || status.version > known.version || differs_from_map {
             node.io.out.push(Output::ReadConfiguration { group: self.id });
         }
-        let is_removed = membership.is_confirmed && !known.replicas.contains(&node.io.node);
+        let is_removed =
+            membership.is_confirmed && !known.replicas.contains(&node.io.node) && !known.is_in_sync(node.io.node);
         let reaches_members = status.peers.iter().all(|peer| peer.reachable || !peer.in_sync);
         let members = status.peers.iter().filter(|peer| peer.in_sync);
         let backlog = members.map(|peer| peer.backlog).fold(0, u64::saturating_add);

@@ -242,6 +242,7 @@ impl LeaderlessService {
                 Effect::Persist(write) => self.persist(node, now, write)?,
                 Effect::Reply { id, result } => self.reply(node, now.mono, RequestId(id.0), result),
                 Effect::Admit => self.admit_self(node),
+                Effect::Leave(version) => self.remove_self(node, version),
                 Effect::BeginTimeline {
                     version,
                     epoch,

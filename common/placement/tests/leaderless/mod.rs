@@ -69,6 +69,17 @@ fn a_short_outage_during_a_drain_gives_up_no_writes() {
 }
 
 #[test]
+fn a_live_member_with_a_write_quorum_of_1_keeps_its_data_until_it_has_left() {
+    let (mut world, _) = lose(1, 0);
+    let node = world.cluster_state.groups[&GroupId(1)].placed[0];
+    drain(&mut world, node);
+    let effects: Vec<String> = world.run_for(100).iter().map(show).collect();
+    let reasons: Vec<_> = effects.iter().filter_map(|effect| effect.split_once(" g1:")).collect();
+    assert!(matches!(reasons[..], [_, ("remove", _), ("release", _)]), "{effects:?}");
+    assert!(world.is_whole() && world.replicas_of(node.0) == 0);
+}
+
+#[test]
 fn many_groups_recover_from_two_drained_dead_nodes() {
     let mut world = World::leaderless(5, 0, 20, 3);
     for node in [1, 2] {

@@ -202,6 +202,8 @@ impl World {
                 continue;
             }
             if let Some(write_quorum) = group.write_quorum {
+                let stays = |m: &Member| before.replicas.contains(&m.node) || !alive.contains(&m.node);
+                c.in_sync.retain(stays);
                 let dead = c.in_sync.iter().filter(|m| !alive.contains(&m.node)).count();
                 // A learner needs the data of all members, or of N - W + 1. With W = 1, N - 1 are enough.
                 let sources = (group.wanted + 1).saturating_sub(write_quorum).min(group.wanted - 1);
@@ -287,9 +289,13 @@ impl World {
             );
             assert!(removed.iter().all(|n| Some(**n) != c.primary), "{effect:?}");
         }
+        let may_evict = |node: &NodeId| {
+            let is_dead = !self.cluster_state.nodes[node].alive;
+            entry.write_quorum.is_some_and(|quorum| quorum > 1 || is_dead)
+        };
         for node in entry.placed.iter().filter(|n| !placed.contains(n)) {
             assert!(
-                (!c.is_in_sync(*node) || entry.write_quorum.is_some()) && !replicas.contains(node),
+                (!c.is_in_sync(*node) || may_evict(node)) && !replicas.contains(node),
                 "{effect:?} drops data of {c:?}"
             );
         }
@@ -340,7 +346,7 @@ impl World {
                 let c = &mut entry.configuration;
                 c.replicas.clone_from(replicas);
                 if entry.write_quorum.is_some() {
-                    c.in_sync.retain(|m| replicas.contains(&m.node));
+                    c.in_sync.retain(|m| placed.contains(&m.node));
                 }
                 *c = c.clone().stored_in(c.store_version().next());
                 self.rebuilds += usize::from(*reason == fulcrum_placement::Reason::Rebuild);

@@ -50,7 +50,10 @@ impl Core {
     ) -> Result<(), Fault> {
         let asked = requests.iter().map(|request| request.quorum as usize).max();
         let asked = asked.unwrap_or(0);
-        let admitted = self.admit(step.now.mono, deadline, asked.max(self.write_quorum()));
+        let admitted = match self.is_leaving() {
+            true => Err(RequestError::NotReady),
+            false => self.admit(step.now.mono, deadline, asked.max(self.write_quorum())),
+        };
         let requests: Vec<_> = requests.into_iter().map(|one| self.changes(step, one)).collect();
         let only_error = match &requests[..] {
             [Err(error)] => Some(error.clone()),

@@ -276,6 +276,7 @@ impl Core {
         (state.totals, state.has_unlisted) = Default::default();
         self.disk.forget_bases();
         (self.transfer, self.scrub, self.discard_from) = (None, None, Bytes::new());
+        self.mark_sweep = MarkSweep::At(Bytes::new());
         self.peers.values_mut().for_each(Peer::forget_reports);
         self.unindexed.clear();
         // These bodies describe the discarded data, but would leave with a header that describes the new state.
@@ -285,12 +286,12 @@ impl Core {
 
     pub(super) fn discard_page(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         let limit = 8 * self.chores;
-        let mut has_more = false;
-        for table in [Table::Tasks, Table::Marks] {
-            let (records, next) = step.records(table, (&[], &[]), limit, CHORE_BYTES)?;
-            records.iter().for_each(|(key, _)| step.store.set(table, key, None));
-            has_more |= next.is_some();
-        }
+        let (tasks, more_tasks) = step.records(Table::Tasks, (&[], &[]), limit, CHORE_BYTES)?;
+        tasks
+            .iter()
+            .for_each(|(task, _)| step.store.set(Table::Tasks, task, None));
+        self.sweep_marks(step, limit)?;
+        let has_more = more_tasks.is_some() || matches!(self.mark_sweep, MarkSweep::At(_));
         let (objects, next) = step.records(Table::Objects, (&self.discard_from, &[]), limit, 8 * CHORE_BYTES)?;
         objects
             .iter()

@@ -225,6 +225,9 @@ pub enum Effect {
     /// by compare-and-swap, if `replicas` contains the node. It first syncs the replica's data, because placement may
     /// then remove the source of that data. The core repeats the effect until it sees the result.
     Admit,
+    /// Removes this replica from `in_sync` in this configuration, by compare-and-swap. The other members have its
+    /// writes. The core repeats the effect until it sees the result.
+    Leave(ConfigVersion),
     /// Replaces `in_sync` and the epoch by compare-and-swap, because all members have lost their data. The core repeats
     /// the effect until it sees a newer configuration.
     BeginTimeline {

@@ -138,6 +138,9 @@ impl Core {
             #[cfg(feature = "planted-bugs")]
             bug: None,
         };
+        if core.state.discarding {
+            core.mark_sweep = MarkSweep::At(Bytes::new());
+        }
         core.begin_era(now.wall_ms);
         core.list_peers(now.mono);
         Ok(core)
@@ -198,8 +201,8 @@ impl Core {
     #[must_use]
     pub fn next_tick(&self) -> Mono {
         let is_waiting = self.waiting() > 0 || self.transfer.is_some() || self.scrub.is_some();
-        let is_joining = !self.state.ready && !self.is_removed();
-        let has_work = is_waiting || is_joining || self.has_chores() || self.peers.values().any(Peer::needs_ticks);
+        let is_changing = (!self.state.ready && !self.is_removed()) || self.is_leaving();
+        let has_work = is_waiting || is_changing || self.has_chores() || self.peers.values().any(Peer::needs_ticks);
         match self.last_round {
             Some(last) if !has_work => last + self.round_interval(),
             _ => Mono(0),
@@ -237,7 +240,7 @@ impl Core {
             data: self.state.data,
             version: self.state.membership.version,
             ready: self.state.ready,
-            accepts_writes: self.state.ready && self.reachable() >= self.write_quorum(),
+            accepts_writes: self.state.ready && !self.is_leaving() && self.reachable() >= self.write_quorum(),
             handed_over: self.has_handed_over(),
             staleness: self.fresh_at(now).map(|at| self.staleness(now, at)),
             actors: self.state.clock.actors().len(),

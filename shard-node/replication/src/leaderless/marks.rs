@@ -340,7 +340,8 @@ impl Core {
         self.resume_inquiring_read(step, known.id, responder, !known.objects.entries.is_empty())
     }
 
-    /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`.
+    /// Examines up to `limit` marks, and removes the old ones. A pass begins every `remember_for`. A replica
+    /// that discards its data removes all.
     pub(super) fn sweep_marks(&mut self, step: &mut Step<'_>, limit: usize) -> Result<(), Fault> {
         let start = match &self.mark_sweep {
             MarkSweep::Ended(at) if step.now.mono.since(*at) < self.options.remember_for => return Ok(()),
@@ -351,7 +352,7 @@ impl Core {
         let (records, next) = step.records(Table::Marks, (&start, &[]), limit, usize::MAX)?;
         for (key, record) in records {
             let stored = Stored::decode(&record).ok_or(Fault::Damaged(Table::Marks))?;
-            if stored.stored_at_ms < until_ms {
+            if stored.stored_at_ms < until_ms || self.state.discarding {
                 step.store.set(Table::Marks, &key, None);
                 self.disk.dirty = true;
             }

@@ -8,7 +8,10 @@
 //! 3. It is ready once it has done that again, with members that knew about its admission. Responses carry the
 //!    configuration, so a write that these members store later is counted under the new configuration.
 //! 4. After a removal, writes wait until the replicas that may not know about it are too few for a quorum.
+//! 5. With W = 1, a member can have the only copy of a write. It leaves `in_sync` itself, after it has handed over.
 
+use super::clock::Clock;
+use super::contract::Effect;
 use super::core::{Core, Step};
 use super::message::{Membership, Report, Responder};
 use super::peers::Peer;
@@ -30,6 +33,8 @@ pub(super) struct Joining {
     write: WriteId,
     /// When the last replica was removed, when a removed one last supplied writes, or when this core started.
     pub removed_at: Mono,
+    /// The clock after the last write that a leaving replica has acknowledged.
+    left_with: Option<Clock>,
 }
 
 impl Joining {
@@ -41,6 +46,7 @@ impl Joining {
             asked: None,
             write: WriteId(1),
             removed_at: now,
+            left_with: None,
         }
     }
 }
@@ -88,6 +94,7 @@ impl Core {
         }
         let begins_timeline = membership.timeline > self.state.membership.timeline;
         self.state.membership = membership;
+        self.joining.left_with = None;
         self.disk.dirty = true;
         self.joining.write = self.disk.barrier();
         self.follow_timeline();
@@ -142,6 +149,9 @@ impl Core {
         let is_founder = self.joining.founders.as_ref() == Some(&membership.replicas);
         let needs_nothing = is_founder || planted!(self, CountNewReplica);
         let is_member = self.is_member(self.options.node, self.state.data);
+        if self.is_leaving() && !is_member {
+            return;
+        }
         self.joining.admitted_in = is_member.then(|| self.joining.admitted_in.unwrap_or(membership.version));
         let version = self.joining.admitted_in.unwrap_or(ConfigVersion::ZERO);
         if !(needs_nothing || self.has_taken_over(version)) || !self.settle_copies(now) {
@@ -186,6 +196,7 @@ impl Core {
 
     pub(super) fn tick_membership(&mut self, step: &mut Step<'_>) {
         self.join(step);
+        self.leave(step);
         let version = self.state.removal;
         let members = &self.state.membership.in_sync;
         if version > ConfigVersion::ZERO && members.iter().all(|member| self.knows(member.node, version)) {
@@ -209,6 +220,31 @@ impl Core {
                 .for_each(|node| drop(self.peers.remove(node)));
             self.state.departed.clear();
             self.disk.dirty = true;
+        }
+    }
+
+    /// Whether placement has asked this member to leave. It then acknowledges no more writes.
+    pub(super) fn is_leaving(&self) -> bool {
+        !self.state.membership.replicas.contains(&self.options.node) && self.is_in_sync(self.options.node)
+    }
+
+    /// Leaves the in-sync set once the members that stay have all writes that this replica may have acknowledged.
+    fn leave(&mut self, step: &mut Step<'_>) {
+        if !self.is_leaving() || (self.joining.left_with.is_none() && self.state.has_unlisted) {
+            return;
+        }
+        let (membership, clock) = (&self.state.membership, &self.state.clock);
+        let own = self.joining.left_with.get_or_insert_with(|| clock.clone());
+        let has_all = |member: &Member| {
+            let report = self.peers.get(&member.node).and_then(Peer::latest);
+            report.is_some_and(|report| report.responder.data == member.data && report.clock.includes(own))
+        };
+        let stays = |member: &&Member| membership.replicas.contains(&member.node);
+        let mut staying = membership.in_sync.iter().filter(stays).peekable();
+        let has_handed_over = staying.peek().is_some() && staying.all(has_all);
+        // A replica that has lost its data cannot be admitted again, and the others may be waiting for that.
+        if has_handed_over || !self.is_member(self.options.node, self.state.data) {
+            step.effects.push(Effect::Leave(membership.version));
         }
     }
 

@@ -170,7 +170,7 @@ pub(super) struct Fetch {
 pub(super) struct Page {
     pub id: u64,
     pub responder: Responder,
-    /// The base of the sender's clock. A get asks for it only if it needs it.
+    /// The base of the sender's clock. The response to a get has it if the get asks for it, or if objects differ.
     pub base: VersionVector,
     /// For a get, only the objects that differ from those of the replica that asked.
     pub objects: Objects,

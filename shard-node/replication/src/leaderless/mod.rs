@@ -18,7 +18,7 @@
 //! - `time` - how a group tolerates a wrong wall clock.
 //! - `membership` - which replicas count for a quorum.
 //! - `timeline` - how a group continues after all members have lost their data.
-//! - `repair`, `copy` and `scrub` - how replicas become equal.
+//! - `repair`, `read_repair`, `copy` and `scrub` - how replicas become equal.
 //! - `collect` - garbage collection, expiry and the retirement of actors.
 //! - `message` and `codec` - encodings.
 
@@ -40,6 +40,7 @@ mod memory;
 mod message;
 mod object;
 mod peers;
+mod read_repair;
 mod reads;
 mod records;
 mod repair;

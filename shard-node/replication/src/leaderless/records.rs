@@ -16,7 +16,7 @@ use fulcrum_types::{ConfigVersion, Conflicts, DataId, Dot, NodeId, VersionVector
 pub(super) const STATE_KEY: &[u8] = b"s";
 /// Maximum number of dots in one record of the dot index.
 pub(super) const RUN_LENGTH: usize = 256;
-/// Maximum number of deleted records that one read of objects skips.
+/// Maximum number of deleted records that one read of objects or marks skips.
 const DELETED_MAX: usize = 2048;
 /// Size of an encoded dot in a key.
 pub(super) const DOT_BYTES: usize = 16;
@@ -194,7 +194,7 @@ impl Step<'_> {
         }
         self.store.scan(table, start, end, &mut |key, value| {
             let Some(value) = value else {
-                deleted += usize::from(table == Table::Objects);
+                deleted += usize::from(matches!(table, Table::Objects | Table::Marks));
                 next = (deleted > DELETED_MAX).then(|| Bytes::copy_from_slice(key));
                 return next.is_none();
             };
@@ -357,6 +357,14 @@ impl Core {
         if !self.admits(sender.sealed, &loaded.object, &entry.dots, &theirs) {
             return Ok(None);
         }
+        if entry.object.is_empty() && sender.floor_ahead.is_empty() && self.cannot_be_deleted(&loaded.object) {
+            self.list_entry(step, entry)?;
+            return Ok(Some(Merged {
+                changed: false,
+                sender_differs: true,
+                record: loaded.record,
+            }));
+        }
         let rescued = self.rescue_from_forged_context(&loaded.object, &theirs);
         let object = &mut loaded.object;
         let is_new = |(dot, _): &Listed| !object.context.covers(*dot) && !self.state.floor.covers(*dot);
@@ -382,6 +390,12 @@ impl Core {
             sender_differs: loaded.object.digest() != their_digest,
             record: loaded.record,
         }))
+    }
+
+    /// Whether only a write can remove the values of an object, and all replicas have had them. A peer removes a record
+    /// only when this replica has the delete too. If the peer lacks the record, its disk has therefore lost it.
+    fn cannot_be_deleted(&self, object: &Object) -> bool {
+        self.state.ready && object.first_expiry().is_none() && object.dots().any(|dot| self.state.floor.covers(dot))
     }
 
     /// Lists the dot of a version that has arrived out of order. Without that, the version would never reach the other

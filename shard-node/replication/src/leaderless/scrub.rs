@@ -92,11 +92,28 @@ impl Core {
             return Ok(());
         };
         scrub.continue_at(page.next.clone().or(end));
+        self.restore_lost(step, from, header, page, |_| true)
+    }
+
+    /// Restores the versions of a peer's page that this replica has lost, in the stored records that `is_suspect`
+    /// selects.
+    pub(super) fn restore_lost(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        header: &Header,
+        page: &Page,
+        is_suspect: fn(&Bytes) -> bool,
+    ) -> Result<(), Fault> {
         if !self.state.ready || !self.counts_for_reads(from, page.responder) || header.clean != self.state.clean() {
             return Ok(());
         }
-        let mut entries = page.objects.entries.iter();
-        entries.try_for_each(|entry| self.restore_lost_versions(step, page, entry))
+        for entry in &page.objects.entries {
+            if is_suspect(&step.record(&entry.key)?) {
+                self.restore_lost_versions(step, page, entry)?;
+            }
+        }
+        Ok(())
     }
 
     fn restore_lost_versions(&mut self, step: &mut Step<'_>, page: &Page, entry: &Entry) -> Result<(), Fault> {

@@ -521,7 +521,7 @@ impl Core {
         if self.state.clock.ranges() > ranges.max(self.state.clock.actors().len()) || !accepted {
             self.probe_soon(step.now.mono, from);
         }
-        let Some(id) = id.filter(|_| accepted) else {
+        let Some(id) = id.filter(|_| accepted && !self.is_leaving()) else {
             return Ok(());
         };
         let responder = self.responder();

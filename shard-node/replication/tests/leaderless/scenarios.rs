@@ -476,6 +476,40 @@ fn new_group_serves_while_one_replica_is_down() {
 }
 
 #[test]
+fn leaving_member_stays_until_it_has_handed_over_the_only_copy_of_a_write() {
+    let mut world = group(Conflicts::Siblings, ONE);
+    world.add_replica(D);
+    world.settle();
+    world
+        .cuts
+        .extend([B, C, D].into_iter().flat_map(|peer| [(A, peer), (peer, A)]));
+    world.put(A, "only copy", BLIND);
+    world.reconfigure(|configuration| configuration.replicas.retain(|node| *node != A));
+    world.run(10_000);
+    assert!(world.configuration.is_in_sync(A));
+    let late = world.try_apply(A, WriteOp::new("k", Mutation::put("late")));
+    assert_eq!(late, Err(RequestError::NotReady));
+    world.cuts.clear();
+    assert!(world.run_until(|world| !world.configuration.is_in_sync(A)));
+    world.crash(A);
+    world.run(3000);
+    world.assert_settles_on(&["only copy"]);
+}
+
+#[test]
+fn read_does_not_take_a_lost_record_for_a_delete() {
+    let mut world = group(Conflicts::Siblings, (3, 2, 3));
+    world.put(A, "value", BLIND);
+    world.settle();
+    world.node(B).store.set(Table::Objects, b"k", None);
+    for node in [A, B] {
+        assert_eq!(world.get(node).values.len(), 1, "at {node}");
+    }
+    world.assert_settles_on(&["value"]);
+    assert_eq!(world.core(B).unwrap().counts().scrub_differences, 1);
+}
+
+#[test]
 fn scrub_restores_a_lost_record() {
     let mut options = options(Conflicts::Siblings, MAJORITIES);
     (options.scrub_every, options.page_bytes) = (Duration::from_secs(10), 2048);

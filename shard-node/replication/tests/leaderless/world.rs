@@ -264,7 +264,9 @@ impl World {
             }
             Effect::Reply { id, result } => assert!(self.replies.insert(id, result).is_none(), "two replies"),
             Effect::Discarded => {}
-            Effect::Admit | Effect::BeginTimeline { .. } if self.cuts.contains(&(from, NodeId(0))) => {}
+            Effect::Admit | Effect::BeginTimeline { .. } | Effect::Leave(_)
+                if self.cuts.contains(&(from, NodeId(0))) => {}
+            Effect::Leave(version) if version == self.configuration.version => self.remove_replica(from),
             Effect::BeginTimeline {
                 version,
                 epoch,
@@ -272,7 +274,7 @@ impl World {
             } if version == self.configuration.version => {
                 self.reconfigure(|configuration| (configuration.epoch, configuration.in_sync) = (epoch, in_sync));
             }
-            Effect::BeginTimeline { .. } => {}
+            Effect::BeginTimeline { .. } | Effect::Leave(_) => {}
             Effect::Admit => self.schedule(0, Event::Admit(Member::new(from, self.nodes[&from].data))),
         }
     }

@@ -102,7 +102,7 @@ impl World {
         let intact = stored.in_sync.iter().filter(is_intact).count();
         let keyspace = self.plan.map.keyspace_of(group);
         let quorum = keyspace.map_or(1, |keyspace| keyspace.options.write_quorum);
-        stored.replicas.len() >= intact + quorum as usize
+        placed(stored).len() >= intact + quorum as usize
     }
 
     /// Returns whether the plan lets a replica of a leaderless group lose its disk now.
@@ -124,9 +124,9 @@ impl World {
         }
     }
 
-    /// Records that a replica is removed. With W = 1, it can have the only copy of an acknowledged write.
+    /// Records that a replica is removed.
     pub(super) fn note_removal(&mut self, group: GroupId, node: NodeId) {
-        self.note_loss(group, node, self.keyspace().write_quorum == 1);
+        self.note_loss(group, node, false);
     }
 
     fn note_loss(&mut self, group: GroupId, node: NodeId, exceeds_quorum: bool) {
@@ -195,6 +195,16 @@ impl World {
         if hesitates || !self.metadata.read(group).is_in_sync(new) {
             return;
         }
+        // With W = 1, placement asks a member to leave, and waits until it has removed itself.
+        let stored = self.metadata.read(group);
+        if self.keyspace().write_quorum == 1 && stored.is_in_sync(old) {
+            if stored.replicas.contains(&old) {
+                self.change_replicas(group, |configuration| {
+                    configuration.replicas.retain(|node| *node != old)
+                });
+            }
+            return;
+        }
         self.note_removal(group, old);
         self.leaderless.replacement = None;
         self.record.reached(REPLACED);
@@ -227,9 +237,9 @@ impl World {
     /// Changes the replicas of a group in the cluster map and in its configuration at once.
     fn change_replicas(&mut self, group: GroupId, change: impl FnOnce(&mut GroupConfiguration)) {
         let mut configuration = self.metadata.read(group).clone();
-        let before = configuration.replicas.clone();
+        let before = self.plan.map.replicas(group).to_vec();
         change(&mut configuration);
-        let replicas = configuration.replicas.clone();
+        let replicas = placed(&configuration);
         let mut map = ClusterMap::clone(&self.plan.map);
         map.set_replicas(group, replicas.clone());
         self.store_map(map, || format!("placement puts {group} on {replicas:?}"));
@@ -241,6 +251,13 @@ impl World {
             plan.replicas = replicas;
         }
     }
+}
+
+/// The nodes that keep the data of a group: its replicas, and the members that have not left yet.
+fn placed(configuration: &GroupConfiguration) -> Vec<NodeId> {
+    let members = configuration.in_sync.iter().map(|member| member.node);
+    let leaving = members.filter(|node| !configuration.replicas.contains(node));
+    configuration.replicas.iter().copied().chain(leaving).collect()
 }
 
 /// Checks a change of a leaderless group's configuration. A replica may change only its own entry of the in-sync set.
@@ -258,7 +275,8 @@ pub(in crate::sim) fn check_change(change: &Change) -> Result<(), String> {
         rest.stored_in(ConfigVersion::ZERO)
     };
     let is_sorted = after.in_sync.is_sorted_by(|a, b| a.node < b.node);
-    match is_sorted && after.replicas.contains(by) && without_own(before) == without_own(after) {
+    match is_sorted && after.replicas.contains(by) == after.is_in_sync(*by) && without_own(before) == without_own(after)
+    {
         true => Ok(()),
         false => Err(format!("{by} changed {before:?} to {after:?}")),
     }

@@ -73,6 +73,22 @@ fn a_removed_replica_keeps_the_only_copy_of_a_write_until_it_has_handed_it_over(
 }
 
 #[test]
+fn a_member_that_is_asked_to_leave_hands_over_and_then_removes_itself() {
+    let (old, mut world) = (NodeId(1), group(1, Fsync::Always));
+    world.add_fourth_replica();
+    world.isolated = Some(old);
+    world.store(old, put("a", "1"));
+    world.configuration.version = world.configuration.version.next();
+    world.configuration.replicas.retain(|node| *node != old);
+    world.pass(5000);
+    world.isolated = None;
+    let (group, configuration) = (GROUP, world.configuration.clone());
+    world.iterate(old, Event::Configuration { group, configuration });
+    world.until(|world| world.in_sync() == [2, 3, 4]);
+    assert_eq!(world.stored(NEW, "a"), ["1"]);
+}
+
+#[test]
 fn a_replica_that_returns_too_late_to_hand_over_deletes_its_data_and_revives_no_value() {
     let (old, mut world) = (NodeId(1), group(1, Fsync::Always));
     world.store(old, put("a", "1"));
