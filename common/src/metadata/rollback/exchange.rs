@@ -126,9 +126,10 @@ impl GuardedMetadata {
             return;
         }
         self.announce_copy();
-        // The store's watch has missed these changes, so it is probably broken.
-        self.relay().end_watches();
         save_copy(&self.shared).await;
+        // The store's watch has missed these changes, so it is probably broken. End it only now, because a watch that
+        // ends writes an unsaved copy on the event loop's thread.
+        self.relay().end_watches();
     }
 
     fn replace_copy(&self, offered: &MetadataCopy) -> Option<()> {
