@@ -90,7 +90,7 @@ impl GroupReport {
         // prefer the larger loss, because a node that reports again after a crash may find a smaller loss.
         self.records
             .sort_by_key(|record| (record.new_epoch, record.acknowledged_lost));
-        let mut alone = Vec::new();
+        let mut alone: Vec<Certificate> = Vec::new();
         for record in std::mem::take(&mut self.records) {
             let epoch = Epoch(record.old_epoch);
             if !record.extent_known && self.reports.covers(epoch, Epoch(record.new_epoch)) {
@@ -100,7 +100,12 @@ impl GroupReport {
             let place = due.or_else(|| self.first_open_after(epoch));
             match place.and_then(|new| self.opened.get_mut(&new)) {
                 Some(certificate) => fill(certificate, record),
-                None => alone.push(record),
+                None => {
+                    // Several holders can report the same lost entries. The last record has most of them.
+                    let loss = |one: &Certificate| (one.old_epoch, one.new_epoch, one.common);
+                    alone.retain(|earlier| loss(earlier) != loss(&record));
+                    alone.push(record);
+                }
             }
         }
         alone.retain(|record| record.acknowledged_lost + record.never_acknowledged > 0);
@@ -258,6 +263,12 @@ mod tests {
     fn a_repeated_report_with_a_smaller_loss_is_ignored() {
         let found = [opening(2), record(1, 2, true, 3), record(1, 2, true, 0)];
         assert_eq!(whole(&found, &[]), [(2, true, 3)]);
+    }
+
+    #[test]
+    fn a_loss_that_two_holders_report_counts_once() {
+        let holders = [record(1, 102, false, 3), record(1, 102, false, 2)];
+        assert_eq!(whole(&holders, &[]), [(102, false, 3)]);
     }
 
     #[test]
