@@ -14,6 +14,9 @@ use bytes::Bytes;
 use fulcrum_types::{Conflicts, Mono, NodeId, RequestError, WriteOp, WriteRequest};
 use std::collections::BTreeMap;
 
+/// The contexts of writes that share a response may name this many requests. Each costs every replica a record.
+const MAX_NAMED_REQUESTS: usize = 64 * 1024;
+
 /// One write of one key.
 #[derive(Debug)]
 pub(super) struct Change {
@@ -55,7 +58,16 @@ impl Core {
             false => self.admit(step.now.mono, deadline, asked.max(self.write_quorum())),
         };
         let requests: Vec<_> = requests.into_iter().map(|one| self.changes(step, one)).collect();
+        let contexts = requests
+            .iter()
+            .flatten()
+            .flatten()
+            .filter_map(|one| one.context.as_ref());
+        let named: usize = contexts.map(|context| context.requests.len()).sum();
         let only_error = match &requests[..] {
+            _ if named > MAX_NAMED_REQUESTS => Some(invalid(&format!(
+                "the contexts replace more than {MAX_NAMED_REQUESTS} values; nothing was applied; send smaller batches"
+            ))),
             [Err(error)] => Some(error.clone()),
             _ => None,
         };

@@ -250,11 +250,10 @@ impl Core {
     /// Removes the copies of replaced and expired requests, by a write.
     pub(super) fn drop_copies(&mut self, step: &mut Step<'_>, key: &Bytes, loaded: &mut Loaded) -> Result<(), Fault> {
         let (object, mut copies) = (&mut loaded.object, Vec::new());
+        let tombstones = object.versions.iter().filter(|version| !version.has_data());
+        let expired: BTreeSet<Request> = tombstones.filter_map(|version| version.request).collect();
         for (version, request) in self.doubted(object) {
-            let has_expired = |other: &Version| other.request == Some(request) && !other.has_data();
-            if (version.has_data() && object.versions.iter().any(has_expired))
-                || step.has_mark(Mark::replaced(request))?
-            {
+            if (version.has_data() && expired.contains(&request)) || step.has_mark(Mark::replaced(request))? {
                 copies.push(version.dot);
             }
         }

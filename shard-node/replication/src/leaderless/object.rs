@@ -9,6 +9,7 @@ use super::counter;
 use super::marks::{Mark, Request};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, DataId, Dot, GroupId, Sibling, VersionVector};
+use std::collections::BTreeSet;
 
 /// A value that a client has put.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -175,11 +176,9 @@ impl Object {
 
     /// The versions with a value, without the copies that retries have made.
     pub(super) fn distinct_values(&self) -> impl Iterator<Item = &Version> {
-        self.versions.iter().enumerate().filter_map(move |(at, version)| {
-            let is_original = |other: &Version| other.request == version.request && other.value().is_some();
-            let is_copy = version.request.is_some() && self.versions[..at].iter().any(is_original);
-            (version.value().is_some() && !is_copy).then_some(version)
-        })
+        let (is_alone, mut seen) = (self.versions.len() == 1, BTreeSet::new());
+        let values = self.versions.iter().filter(|version| version.value().is_some());
+        values.filter(move |version| is_alone || version.request.is_none_or(|request| seen.insert(request)))
     }
 
     pub(super) fn requests(&self) -> impl Iterator<Item = Request> + '_ {

@@ -156,6 +156,15 @@ fn part_of_a_batch_is_the_same_write() {
 }
 
 #[test]
+fn batch_whose_contexts_name_too_many_requests_is_rejected() {
+    let mut world = group(Conflicts::Siblings, MAJORITIES);
+    world.attempt(A, &request(1, vec![WriteOp::new("k", Mutation::put("v")); 64]));
+    let op = WriteOp::new("k", Mutation::Delete).with_context(world.get(A).context);
+    let id = world.write(A, request(2, vec![op; 1025]));
+    assert!(matches!(world.wait(id), Err(RequestError::Invalid { .. })));
+}
+
+#[test]
 fn cancelled_attempt_is_not_applied() {
     let mut world = group(Conflicts::LastWriterWins, MAJORITIES);
     let id = world.write(A, put(1, "sealed", BLIND));
