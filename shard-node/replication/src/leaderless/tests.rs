@@ -164,6 +164,33 @@ fn retirement_replaces_the_entries_of_older_actors() {
 }
 
 #[test]
+fn the_context_of_an_object_that_merges_have_made_large_is_accepted() {
+    let (mut core, mut store) = replica(1, Conflicts::Siblings);
+    let with_actors = |count: u64| Object {
+        context: (1..=count)
+            .map(|n| Dot {
+                actor: DataId((1 << 40) + n),
+                counter: 1,
+            })
+            .collect(),
+        ..Object::default()
+    };
+    store.set(Table::Objects, &KEY, Some(with_actors(1000).encode()));
+    for (actors, is_stored) in [(3000, false), (1001, false), (1000, true)] {
+        let context = Context::of(GroupId(1), &with_actors(actors), NO_FLOOR, |_| false);
+        let op = WriteOp::new(KEY, Mutation::put("new")).with_context(context.encode(&KEY));
+        let (id, requests, deadline) = (RequestId(0), vec![WriteRequest::new(None, vec![op])], Mono(1));
+        let input = Input::Write { id, requests, deadline };
+        core.step(Now::default(), input, &mut store, &mut Vec::new()).unwrap();
+        assert_eq!(
+            decode(&record(&mut store)).unwrap().value_bytes() > 0,
+            is_stored,
+            "{actors}"
+        );
+    }
+}
+
+#[test]
 fn encodings_survive_a_round_trip_and_damage_causes_no_panic() {
     for conflicts in [Conflicts::Siblings, Conflicts::Counter] {
         let rng = &mut Rng::new(1);

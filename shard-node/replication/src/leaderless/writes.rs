@@ -230,6 +230,13 @@ impl Core {
         if let Mutation::Increment { by } = mutation {
             return self.increment(object, *by, wall_ms);
         }
+        // A merge can exceed the limit. The contexts of the merged object must still be accepted.
+        let entries_max = context.map_or(0, |_| self.context_entries(object).max(MAX_CONTEXT_ENTRIES));
+        // Applying a context takes quadratic time, so reject one at once that is far too large.
+        let named = context.map_or(0, |context| context.seen.len().max(context.except.len()));
+        if named > 2 * entries_max + self.state.floor.len() {
+            return Err(WriteOutcome::TooManySiblings);
+        }
         let count = object.distinct_values().count();
         let (mut dots, mut written_at_ms) = (Vec::new(), wall_ms);
         match self.options.conflicts {
@@ -252,8 +259,7 @@ impl Core {
                 None => self.delete_all(object, wall_ms),
             }),
         }
-        let unseen = object.versions.iter().filter(|version| !version.is_seen()).count();
-        if context.is_some() && dots.is_empty() && object.context.len().max(unseen) > MAX_CONTEXT_ENTRIES {
+        if context.is_some() && dots.is_empty() && self.context_entries(object) > entries_max {
             return Err(WriteOutcome::TooManySiblings);
         }
         let content = match mutation.value() {
@@ -280,6 +286,13 @@ impl Core {
         };
         dots.push(self.add_version(object, written_at_ms, content));
         Ok(dots)
+    }
+
+    /// The number of actors that a stored object would name, or of its unseen siblings if that is higher.
+    fn context_entries(&self, object: &Object) -> usize {
+        let actors = object.context.iter().filter(|dot| !self.state.floor.covers(*dot));
+        let unseen = object.versions.iter().filter(|version| !version.is_seen());
+        actors.count().max(unseen.count())
     }
 
     /// Removes the versions that the client has seen. With siblings, it also removes tombstones and the values that

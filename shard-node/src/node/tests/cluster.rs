@@ -5,6 +5,7 @@ mod cuts;
 mod expiry;
 mod failovers;
 mod leaderless;
+mod memory;
 mod quiescence;
 mod readiness;
 mod restarts;

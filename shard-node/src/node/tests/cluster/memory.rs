@@ -1,0 +1,61 @@
+//! Limits in bytes on what requests can make a node hold.
+
+use super::*;
+
+fn large(key: &'static str, fill: u8) -> WriteOp {
+    WriteOp::new(bytes::Bytes::from(key), Mutation::put(vec![fill; 1 << 20]))
+}
+
+#[test]
+fn large_reads_beyond_the_limit_of_an_iteration_are_throttled_and_small_ones_pass() {
+    let mut world = World::new(options(Mode::Leaderless, Fsync::Always));
+    world.pass(3000);
+    world.ask(NodeId(1), write(vec![large("large", 1)])).unwrap();
+    let (now, node) = (at(world.ms), world.nodes.get_mut(&NodeId(1)).unwrap());
+    for id in 1000..=1100 {
+        let key = if id < 1100 { "large" } else { "small" };
+        let (id, request) = (RequestId(id), group_request(get(key, Level::Eventual, vec![])));
+        node.handle(now, Event::Request { id, request });
+    }
+    world.pass(20);
+    let is_throttled = |result: &&Result<_, _>| matches!(result, Err(RequestError::Throttled { .. }));
+    assert_eq!(world.replies.values().filter(is_throttled).count(), 100 - 32);
+    assert!(world.replies[&1100].is_ok());
+    assert!(world.ask(NodeId(1), get("large", Level::Eventual, vec![])).is_ok());
+}
+
+#[test]
+fn a_primary_keeps_at_most_32_mib_for_replicas_that_do_not_answer() {
+    let mut world = World::new(options(Mode::Raft, Fsync::Always));
+    let primary = world.primary();
+    world.until_in_sync(3);
+    world.isolated = Some(primary);
+    let ids: Vec<u64> = (0..34)
+        .map(|_| world.begin(primary, write(vec![large("k", 1)])))
+        .collect();
+    let is_rejected = |id: &&u64| world.replies.get(*id) == Some(&Err(RequestError::Overloaded));
+    assert!(ids.iter().filter(is_rejected).eq(&ids[32..]));
+    let small = world.begin(primary, write(vec![put("k", "1")]));
+    assert!(
+        !world.replies.contains_key(&small),
+        "a small write must still enter the log"
+    );
+}
+
+#[test]
+fn a_batch_that_leaves_too_many_siblings_in_place_is_rejected() {
+    let mut world = World::new(options(Mode::Leaderless, Fsync::Always));
+    world.pass(3000);
+    for fill in 0..3 {
+        world.ask(NodeId(1), write(vec![large("k", fill)])).unwrap();
+    }
+    let delete = WriteOp::new(bytes::Bytes::from("k"), Mutation::Delete);
+    let rejected = world.ask(NodeId(1), write(vec![delete.clone(); 50])).unwrap_err();
+    assert!(rejected.to_string().contains("siblings in place"), "{rejected}");
+    let read = world.ask(NodeId(1), get("k", Level::Session, vec![])).unwrap();
+    let Answer::Objects(found) = read.answer else {
+        panic!("expected objects")
+    };
+    let replacing = delete.with_context(found[0].context.clone());
+    assert!(world.ask(NodeId(1), write(vec![replacing; 50])).is_ok());
+}
