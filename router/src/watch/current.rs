@@ -102,7 +102,8 @@ impl GroupWatcher<'_> {
         }
         self.position.take_loading(page.slots);
         if let Some(through) = page.through {
-            self.position.add_loading(through, page.slots);
+            // Copy the key, because it shares the memory of the whole page.
+            self.position.add_loading(Bytes::copy_from_slice(&through), page.slots);
         }
         let rows = page
             .rows

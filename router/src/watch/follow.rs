@@ -21,7 +21,7 @@ use fulcrum_types::{
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -78,6 +78,8 @@ pub(super) struct GroupWatcher<'a> {
     pub(super) keyspace: &'a Arc<Keyspace>,
     pub(super) selection: &'a Selection,
     pub(super) output: &'a WatchOutput,
+    /// Limits the groups that hold a page of current values.
+    pub(super) pages: &'a Semaphore,
     pub(super) group: GroupId,
     pub(super) position: WatchPosition,
 }
@@ -100,9 +102,14 @@ impl GroupWatcher<'_> {
     /// Does not return when the client disconnects: the caller must detect that.
     pub(super) async fn run(mut self) -> Result<Vec<GroupId>, RequestError> {
         loop {
+            let permit = match self.position.loading.is_empty() {
+                true => None,
+                false => self.pages.acquire().await.ok(),
+            };
             let stop = match self.next_page().await? {
                 Some(page) => self.load(page).await?,
                 None => {
+                    drop(permit);
                     let page = self.poll(WAIT).await?;
                     self.deliver(page).await
                 }

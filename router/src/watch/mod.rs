@@ -39,13 +39,16 @@ use fulcrum_types::{
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::sync::{Arc, Mutex};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Maximum number of messages queued for a client. The per-group tasks block while the queue is full.
 const AHEAD: usize = 4;
+/// Maximum number of groups that hold a page of current values. Each needs more memory for its changes before it can
+/// send the page, so the pages alone must not use up the memory of the call.
+const PAGES_MAX: usize = 8;
 
 /// Limits the total number of groups followed by this router's watches.
 #[derive(Clone)]
@@ -151,6 +154,7 @@ pub(crate) async fn open(
         keyspace,
         selection,
         output: WatchOutput { responses, frontier },
+        pages: Semaphore::new(PAGES_MAX),
     };
     Account::current().spawn(watch.run(ends, watched_groups));
     Ok(ReceiverStream::new(stream))
@@ -186,6 +190,7 @@ struct Watch {
     keyspace: Arc<Keyspace>,
     selection: Selection,
     output: WatchOutput,
+    pages: Semaphore,
 }
 
 impl Watch {
@@ -242,6 +247,7 @@ impl Watch {
             keyspace: &self.keyspace,
             selection: &self.selection,
             output: &self.output,
+            pages: &self.pages,
             group,
             position: position.unwrap_or_default(),
         }

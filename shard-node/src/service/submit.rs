@@ -6,14 +6,16 @@
 use super::ServiceContext;
 use crate::event::RequestId;
 use crate::inbox::Inbox;
-use fulcrum_common::budget::{Account, Budget, Charge, UNRESERVED_BYTES};
-use fulcrum_common::limits::LARGE_BYTES;
-use fulcrum_types::{Answered, GroupRequest, Mono, Operation, RequestError, TraceContext};
+use fulcrum_common::budget::{Account, Budget, Charge, Share, UNRESERVED_BYTES};
+use fulcrum_common::limits::{LARGE_BYTES, MAX_VALUE_BYTES};
+use fulcrum_types::{Answered, GroupRequest, KeyspaceId, Mono, Operation, RequestError, TraceContext};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The limit on the number of requests bounds the memory of requests below this size.
 const COUNTED_BYTES: usize = 1024;
+const RESERVE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -21,24 +23,34 @@ type Outcome = Result<Answered, RequestError>;
 
 /// Limits for the requests that are not answered yet. Large requests have their own, so that they cannot block others.
 #[derive(Clone)]
-pub(crate) struct RequestBudgets {
-    medium: Budget,
-    large: Budget,
+pub(crate) struct RequestBudgets(Arc<[SizeClass; 2]>);
+
+struct SizeClass {
+    all: Budget,
+    /// What each keyspace may hold while others have spent `all`. Keyspaces share these by their ids.
+    reserves: [Budget; 16],
 }
 
 impl RequestBudgets {
-    /// Creates the budgets with `bytes` each.
+    /// Creates the budgets with `bytes` for each of the two sizes.
     pub(crate) fn new(bytes: usize) -> Self {
-        let (medium, large) = (Budget::new(bytes), Budget::new(bytes));
-        Self { medium, large }
+        Self(Arc::new([(); 2].map(|()| SizeClass {
+            all: Budget::new(bytes),
+            reserves: std::array::from_fn(|_| Budget::new(RESERVE_BYTES)),
+        })))
     }
 
-    fn of(&self, bytes: usize) -> Option<&Budget> {
-        match bytes {
-            ..COUNTED_BYTES => None,
-            COUNTED_BYTES..LARGE_BYTES => Some(&self.medium),
-            _ => Some(&self.large),
+    /// Counts a request until the shares are dropped, or throttles it.
+    fn admit(&self, keyspace: KeyspaceId, bytes: usize) -> Result<Option<[Share; 2]>, RequestError> {
+        if bytes < COUNTED_BYTES {
+            return Ok(None);
         }
+        let SizeClass { all, reserves } = &self.0[usize::from(bytes >= LARGE_BYTES)];
+        let reserve = &reserves[keyspace.0 as usize % reserves.len()];
+        if all.is_spent() && (reserve.is_spent() || bytes > 2 * MAX_VALUE_BYTES) {
+            return Err(RequestError::throttled(bytes));
+        }
+        Ok(Some([all.take(bytes), reserve.take(bytes)]))
     }
 }
 
@@ -64,13 +76,7 @@ impl ServiceContext {
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<RequestId, RequestError> {
         let bytes = request.operation.bytes();
-        let Some(budget) = self.budgets.of(bytes) else {
-            return self.inbox.submit(request, trace, now, Box::new(reply));
-        };
-        if budget.is_spent() {
-            return Err(RequestError::throttled(bytes));
-        }
-        let share = budget.take(bytes);
+        let share = self.budgets.admit(request.keyspace, bytes)?;
         let reply = move |outcome| {
             drop(share);
             reply(match outcome {
@@ -128,8 +134,8 @@ impl ServiceContext {
             }),
             (outcome, _charge) => deliver(outcome),
         };
-        if self.budgets.of(request.operation.bytes()).is_some_and(Budget::is_spent) {
-            reply(Err(RequestError::throttled(0)));
+        if let Err(throttled) = self.budgets.admit(request.keyspace, request.operation.bytes()) {
+            reply(Err(throttled));
             return Ok(());
         }
         self.submit(request, trace, now, reply).map(drop)
@@ -172,5 +178,21 @@ impl Drop for CancelGuard<'_> {
         if let Some(id) = self.id {
             self.inbox.cancel(id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keyspace_that_spends_the_budget_throttles_only_its_own_large_requests() {
+        let budgets = RequestBudgets::new(4 * MAX_VALUE_BYTES);
+        let admit = |keyspace, bytes| budgets.admit(KeyspaceId(keyspace), bytes);
+        let held: Vec<_> = (0..100).map_while(|_| admit(1, MAX_VALUE_BYTES).ok()).collect();
+        assert_eq!(held.len(), 4);
+        assert!(admit(1, COUNTED_BYTES).is_ok() && admit(2, MAX_VALUE_BYTES).is_ok());
+        drop(held);
+        assert!(admit(1, MAX_VALUE_BYTES).is_ok());
     }
 }
