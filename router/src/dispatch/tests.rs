@@ -132,7 +132,7 @@ fn a_write_is_in_doubt_after_its_response_was_lost() {
         let mut attempts = Attempts::new(group, request.kind, 0);
         attempts.after(&dispatch.table.view(), NodeId(1), failure, Duration::ZERO);
         let submitted = ClientRequest {
-            in_flight: dispatch.admit(1).unwrap(),
+            in_flight: dispatch.admit(Instant::now(), &request).unwrap(),
             request,
             span: Span::none(),
             account: Account::default(),
@@ -175,7 +175,7 @@ async fn a_write_continues_at_the_new_owner_with_its_key_its_doubt_and_the_sessi
     attempts.after(&view, NodeId(1), AttemptError::Lost("reset".into()), Duration::ZERO);
     let (sender, ended) = oneshot::channel();
     let submitted = ClientRequest {
-        in_flight: dispatch.admit(1).unwrap(),
+        in_flight: dispatch.admit(Instant::now(), &request).unwrap(),
         request,
         span: Span::none(),
         account: Account::default(),

@@ -309,6 +309,7 @@ mod tests {
         let context = ServiceContext {
             inbox: Arc::new(Inbox::new(bounds)),
             map,
+            metadata: None,
             scales: Arc::default(),
             clock: Arc::new(ManualClock::default()),
             default_deadline: Duration::from_secs(1),

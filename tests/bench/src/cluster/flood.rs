@@ -158,7 +158,7 @@ async fn call(
         }
         Kind::Batches => {
             let puts = keys.map(|key| WriteOp::new(key, Mutation::put(scenario::value())));
-            keyspace.batch_write(puts).send().await.map(drop)
+            keyspace.batch_write(puts).await.map(drop)
         }
         Kind::Scans => {
             let rows = keyspace.scan(Range::from(scenario::key(first))).limit(4 * DEPTH).rows();
