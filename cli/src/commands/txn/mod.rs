@@ -28,7 +28,9 @@ fn outcome_in_words(outcome: &TransactionOutcome) -> (&'static str, String) {
             let parts: Vec<String> = parts.iter().map(part_in_words).collect();
             (
                 "committed",
-                format!("the transaction is committed: {}", parts.join(", ")),
+                format!("the transaction is committed: {}", parts.join(", "))
+                    .trim_end_matches([':', ' '])
+                    .to_owned(),
             )
         }
         TransactionOutcome::Aborted(cause) => ("aborted", format!("the transaction is aborted: {cause}")),
