@@ -8,7 +8,7 @@ const FEW_KEYS: u32 = 1_000;
 /// The driver seals a batch after this many passes, even if clients write faster than it catches up.
 const PASSES_MAX: u32 = 8;
 /// The size of a page doubles after this many pages of a batch, so that a pass overtakes the new retry outcomes.
-const PAGES_PER_DOUBLING: u32 = 8;
+const PAGES_PER_DOUBLING: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
