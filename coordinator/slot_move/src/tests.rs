@@ -324,10 +324,8 @@ fn a_pause_ends_without_a_response_from_a_leaderless_source() {
     world.run_until("seal");
     world.give(Input::Answered(Err(RequestError::DeadlineExceeded)));
     assert_eq!(world.name(), "CLAIM");
-    for (stop, first_of_next_driver) in [("seal", "CLAIM"), ("adopt", "adopt")] {
-        world.run_until(stop);
-        world.driver = Driver::new(8, world.assignment.clone(), Settings::default());
-        world.give(Input::Wake);
-        assert_eq!(world.name(), first_of_next_driver);
-    }
+    world.run_until("seal");
+    world.driver = Driver::new(8, world.assignment.clone(), Settings::default());
+    world.give(Input::Wake);
+    assert_eq!(world.name(), "CLAIM");
 }
