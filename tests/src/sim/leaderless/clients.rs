@@ -354,6 +354,7 @@ impl World {
 
     /// Enters a response into the ledger and the session, and checks it.
     pub(super) fn end_leaderless_call(&mut self, call: &Call, result: &Result<Answered, RequestError>) {
+        self.note_departure();
         let verdict = match result {
             Ok(answered) => self.check_response(call, answered),
             Err(error) => self.check_error(call, error),

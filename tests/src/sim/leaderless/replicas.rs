@@ -129,6 +129,15 @@ impl World {
         self.note_loss(group, node, false);
     }
 
+    /// Records the removal of a member that has left by itself, before placement notices it.
+    pub(super) fn note_departure(&mut self) {
+        if let Some(Replacement { group, old, .. }) = self.leaderless.replacement
+            && !placed(self.metadata.read(group)).contains(&old)
+        {
+            self.note_removal(group, old);
+        }
+    }
+
     fn note_loss(&mut self, group: GroupId, node: NodeId, exceeds_quorum: bool) {
         self.leaderless.ledger.losses.push(Loss {
             at: self.now,
