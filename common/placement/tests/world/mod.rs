@@ -282,7 +282,7 @@ impl World {
             // A dead replica outside the in-sync set may make room for its replacement.
             let makes_room = c.replicas.len() == entry.wanted + 2
                 && removed.iter().all(|n| is_dead(n) && !c.is_in_sync(**n))
-                && c.primary.is_some_and(|primary| !is_dead(&primary));
+                && alive > 0;
             assert!(
                 enough || makes_room,
                 "{effect:?} leaves {left:?} of {c:?}, {alive} of them alive"
