@@ -17,6 +17,24 @@ pub(super) struct Reading {
 
 impl Core {
     pub(super) fn begin_step<'a>(&self, own: Now, store: &'a mut dyn Store, effects: &'a mut Vec<Effect>) -> Step<'a> {
+        let (wall_ms, passed_ms) = self.times_at(own);
+        Step {
+            now: Now { wall_ms, ..own },
+            own_wall_ms: own.wall_ms,
+            passed_ms,
+            store,
+            effects,
+        }
+    }
+
+    /// The group's time in milliseconds since the Unix epoch, if this replica's clocks show `own`.
+    #[must_use]
+    pub fn group_time_ms(&self, own: Now) -> u64 {
+        self.times_at(own).0
+    }
+
+    /// The group's time, and the latest time that the clocks of a majority have certainly passed.
+    fn times_at(&self, own: Now) -> (u64, u64) {
         let range_of = |node| match self.peers.get(node).and_then(|peer| peer.reading) {
             Some(reading) => self.range_at(own.mono, reading),
             None => (0, u64::MAX),
@@ -27,14 +45,7 @@ impl Core {
         ranges.sort_unstable_by_key(|(earliest, _)| *earliest);
         let passed_ms = ranges[minority].0;
         ranges.sort_unstable_by_key(|(_, latest)| std::cmp::Reverse(*latest));
-        let wall_ms = own.wall_ms.min(ranges[minority].1).max(passed_ms);
-        Step {
-            now: Now { wall_ms, ..own },
-            own_wall_ms: own.wall_ms,
-            passed_ms,
-            store,
-            effects,
-        }
+        (own.wall_ms.min(ranges[minority].1).max(passed_ms), passed_ms)
     }
 
     /// The earliest and the latest time that a peer's wall clock can show.

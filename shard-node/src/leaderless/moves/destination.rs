@@ -69,7 +69,7 @@ impl LeaderlessService {
         }
         Ok(done(MoveState::Destination {
             begun: incoming.begun,
-            time: ReplicatedTime(attempt.now.wall_ms),
+            time: ReplicatedTime(self.core.group_time_ms(attempt.now)),
             copy_start: incoming.copy_start.clone(),
             imported: incoming.imported,
             stored: attempt.is_confirmed,

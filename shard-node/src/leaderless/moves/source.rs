@@ -46,7 +46,7 @@ impl LeaderlessService {
         node: &mut NodeContext,
         attempt: &Attempt,
     ) -> Result<Outcome, ReplicaFault> {
-        let (record, time) = (attempt.record, ReplicatedTime(attempt.now.wall_ms));
+        let (record, time) = (attempt.record, ReplicatedTime(self.core.group_time_ms(attempt.now)));
         if self.moves.task.is_none()
             && !is_over(record)
             && matches!(attempt.request, MoveRequest::Step(MoveStep::Begin { .. }))
