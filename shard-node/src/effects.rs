@@ -7,11 +7,12 @@ use crate::inbox::{Completed, Inbox, Reply};
 use crate::metrics::{NodeMetrics, RequestLabels, RequestMetrics};
 use crate::traces::Traces;
 use crate::transport::Transport;
+use foldhash::fast::RandomState;
 use fulcrum_common::ClusterMap;
 use fulcrum_common::fair_queue::{Ticket, answer_cost};
-use fulcrum_common::in_flight_table::InFlightTable;
 use fulcrum_common::routing::GroupClient;
 use fulcrum_types::{Answered, GroupId, Mono, Operation, Participant, RequestError};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub(crate) struct Effects {
     cluster: Arc<Cluster>,
     metrics: Arc<NodeMetrics>,
     requests: RequestMetrics,
-    waiters: InFlightTable<ResponseWaiter>,
+    /// Requests do not start in the order of their ids, because keyspaces take turns.
+    waiters: HashMap<RequestId, ResponseWaiter, RandomState>,
     completed: Vec<Completed>,
     group_caller: GroupCaller,
     traces: Traces,
@@ -75,7 +77,7 @@ impl Effects {
             group_caller,
             metrics,
             requests,
-            waiters: InFlightTable::default(),
+            waiters: HashMap::default(),
             completed: Vec::new(),
             traces: Traces::default(),
             failovers: FailoverHistory::default(),
@@ -90,13 +92,13 @@ impl Effects {
             labels,
             ticket,
         };
-        self.waiters.insert(id.0, waiter);
+        self.waiters.insert(id, waiter);
     }
 
     /// Drops the callback of a cancelled request. Returns whether the request was still unanswered.
     pub(crate) fn forget(&mut self, id: RequestId) -> bool {
         self.traces.forget(id);
-        let waiter = self.waiters.remove(id.0);
+        let waiter = self.waiters.remove(&id);
         self.completed
             .extend(waiter.as_ref().map(|waiter| (waiter.ticket, None)));
         waiter.is_some()
@@ -167,7 +169,7 @@ impl Effects {
     }
 
     fn reply(&mut self, now: Mono, id: RequestId, result: Result<Answered, RequestError>) {
-        if let Some(waiter) = self.waiters.remove(id.0) {
+        if let Some(waiter) = self.waiters.remove(&id) {
             let took = now.since(waiter.arrived);
             tracing::debug!(request = id.0, labels = ?waiter.labels, ?took, ok = result.is_ok(), "answered");
             self.requests.answered(waiter.labels, took, &result);
