@@ -230,7 +230,10 @@ fn stale_frames_in_a_reused_journal_file_are_never_replayed() {
         session.write(8..=9, sync);
         drop(session);
         let (reused, frame) = (fs::read(&journal).unwrap(), frame_bytes(&stale));
-        assert!(reused != stale && reused[2 * frame..] == stale[2 * frame..]);
+        assert!(reused != stale && reused[3 * frame..] == stale[3 * frame..]);
+        // The end marker after batch 9 does not reach the disk, so the stale batch 3 stays intact.
+        let third = 2 * frame..3 * frame;
+        files::edit(&journal, |bytes| bytes[third.clone()].copy_from_slice(&stale[third]));
 
         // A write does not reach the disk: all of batch 8, all of batch 9, or the second half of batch 9.
         for (start, end, left) in [(0, frame, 7), (frame, 2 * frame, 8), (frame + frame / 2, 2 * frame, 8)] {
