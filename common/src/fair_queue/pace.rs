@@ -76,6 +76,10 @@ impl Pace {
         if !has_flood || now < self.next_step {
             return;
         }
+        // The first samples can include the wait behind a backlog that began before the pacing.
+        if baseline.median().is_some_and(|usual| latency < usual * 2 / 3) {
+            baseline.add(now, latency);
+        }
         self.next_step = now + STEP;
         let is_limiting = std::mem::take(&mut self.is_limiting);
         let factor = match baseline.median() {
