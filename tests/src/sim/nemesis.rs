@@ -329,7 +329,6 @@ impl World {
         if let Some(host) = self.hosts.get_mut(&node) {
             host.clock.set_rate(self.now, ppm);
         }
-        self.note_clock_rate(ppm);
         self.struck(Fault::ClockRate, || format!("{node} runs at {ppm} ppm"));
     }
 

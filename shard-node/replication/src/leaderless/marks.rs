@@ -236,12 +236,12 @@ impl Core {
         Ok(())
     }
 
-    /// The versions that may be copies of a replaced request. Such a copy is concurrent with the replacing write, so it
-    /// is never alone. Once all replicas have a copy, a replacing write removes it directly.
+    /// The versions that may be copies of a replaced request. Once all replicas have a copy, a replacing write removes
+    /// it directly. A copy can be alone: garbage collection does not wait for a removed replica.
     pub(super) fn doubted<'a>(&'a self, object: &'a Object) -> impl Iterator<Item = (&'a Version, Request)> {
         let is_doubted = |version: &&Version| {
             let is_imported = version.value().is_some_and(|value| value.origin.is_some());
-            object.versions.len() > 1 && !is_imported && !self.state.floor.covers(version.dot)
+            !is_imported && !self.state.floor.covers(version.dot)
         };
         let versions = object.versions.iter().filter(is_doubted);
         versions.filter_map(|version| Some((version, version.request?)))

@@ -449,6 +449,8 @@ impl Core {
         seen.for_each(|version| clock.observe(version.dot));
         doubts.extend(
             self.doubted(object)
+                // A peer that has the replacing write has returned it. Without it, the peer's marks are also here.
+                .filter(|_| object.versions.len() > 1)
                 .map(|(_, request)| (key.clone(), Mark::replaced(request))),
         );
         // The context must not replace a sibling that only this replica's clock hides from the client.

@@ -106,6 +106,20 @@ fn retry_after_the_tombstone_was_collected_changes_nothing_even_at_a_new_replica
 }
 
 #[test]
+fn copy_of_a_removed_replica_does_not_revive_a_collected_key() {
+    let (mut world, old) = (group(Conflicts::Siblings, ONE), put(1, "old", BLIND));
+    world.isolate(A);
+    world.attempt(A, &old);
+    let context = world.attempt(B, &old);
+    world.attempt(B, &delete(2, context));
+    world.remove_replica(A);
+    assert!(world.run_until(World::is_empty));
+    world.cuts.clear();
+    world.run(1500);
+    world.assert_settles_on(&[]);
+}
+
+#[test]
 fn retry_does_not_revive_an_expired_value() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     let (value, ttl) = ("value".into(), Some(Duration::from_secs(5)));

@@ -18,7 +18,7 @@
 //! data too. A write that was never acknowledged may be lost with any one replica. If W replicas were without
 //! their data, the values that a lost write has replaced may stay replaced.
 
-use crate::sim::plan::Plan;
+use crate::sim::plan::{Plan, Profile};
 use crate::sim::time::{MS, Time};
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, GroupId, NodeId, Sibling};
@@ -209,8 +209,14 @@ impl Ledger {
                 returned: 0,
             })
         });
+        // A replica extrapolates its peers' wall clocks with its monotonic clock, whose rate must be within the bound.
+        let wall_error = match plan.profile {
+            Profile::BeyondBound => plan.safety / 1_000_000 * plan.rate_ppm,
+            _ => 0,
+        };
         Self {
             keys: keys.collect(),
+            wall_error,
             conflicts: chosen.keyspace.conflicts,
             factor: chosen.keyspace.replication_factor,
             writes_overlap: 2 * chosen.keyspace.write_quorum > chosen.keyspace.replication_factor,

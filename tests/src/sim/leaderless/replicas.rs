@@ -3,7 +3,6 @@
 use super::REPLACED;
 use super::ledger::Loss;
 use crate::sim::metadata::Change;
-use crate::sim::plan::Profile;
 use crate::sim::time::{MS, SEC, Time};
 use crate::sim::world::World;
 use bytes::Bytes;
@@ -88,14 +87,6 @@ impl World {
     pub(in crate::sim) fn note_wall_error(&mut self, offset_ms: i64) {
         let largest = &mut self.leaderless.ledger.wall_error;
         *largest = (offset_ms.unsigned_abs() * MS).max(*largest);
-    }
-
-    /// A replica extrapolates the wall clocks of its peers with its monotonic clock. A rate beyond the bound therefore
-    /// makes its time wrong, for as long as the faults last.
-    pub(in crate::sim) fn note_clock_rate(&mut self, ppm: i64) {
-        if self.plan.profile == Profile::BeyondBound {
-            self.note_wall_error(ppm * (self.plan.safety / SEC + 1) as i64 / 1_000);
-        }
     }
 
     // ---- lost disks ----
