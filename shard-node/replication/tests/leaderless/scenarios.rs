@@ -610,14 +610,20 @@ fn scan_skips_many_tombstones_in_several_steps() {
     world.fill(A, 0..10_000, &Mutation::Delete);
     world.fill(A, 10_000..10_001, &Mutation::put("last"));
     world.run(200);
-    let scan = Query::Scan {
-        start: Bytes::new(),
-        end: Bytes::new(),
-        limit: 10,
-        max_bytes: 1 << 20,
-    };
-    let id = world.read(A, ReadRequest::new(Level::Eventual, scan));
-    assert!(!world.replies.contains_key(&id));
-    let answer = world.wait(id).unwrap().answer;
-    assert!(matches!(answer, Answer::ObjectRows { rows, next: None } if rows.len() == 1));
+    let (mut next, mut pages, mut found) = (Some(Bytes::new()), 0, 0);
+    while let Some(start) = next {
+        let scan = Query::Scan {
+            start,
+            end: Bytes::new(),
+            limit: 10,
+            max_bytes: 1 << 20,
+        };
+        let answer = world.ask(A, ReadRequest::new(Level::Eventual, scan)).unwrap().answer;
+        let Answer::ObjectRows { rows, next: rest } = answer else {
+            panic!("{answer:?}")
+        };
+        (next, pages, found) = (rest, pages + 1, found + rows.len());
+    }
+    assert_eq!(found, 1);
+    assert!((10..=25).contains(&pages), "{pages} pages");
 }
