@@ -257,7 +257,7 @@ fn random_and_damaged_bytes_never_cause_a_panic() {
 #[test]
 fn a_false_length_is_rejected_before_allocation() {
     let mut append = BytesMut::from(&[VERSION, APPEND][..]);
-    for _ in 0..12 {
+    for _ in 0..13 {
         put_varint(&mut append, 0);
     }
     put_varint(&mut append, u64::MAX);
