@@ -49,7 +49,7 @@ fn a_node_without_the_metadata_store_needs_the_other_processes() {
         ..PlanOptions::default()
     };
     let report = |store_loss| {
-        let plan = Plan::of(9, choice);
+        let plan = Plan::of(57, choice);
         run_plan(Plan { store_loss, ..plan }, PlantedBug::default(), false)
     };
     let aided = report(StoreLoss::OneNode);

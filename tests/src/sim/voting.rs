@@ -66,6 +66,7 @@ impl World {
         if groups.is_empty() || self.plan.moves.is_some() || self.plan.mode_changes {
             return;
         }
+        self.await_first_maps();
         self.set_store_away(true);
         let due = self.now + self.plan.healing;
         let are_settled = |world: &World| groups.iter().all(|group| world.is_group_settled(*group));

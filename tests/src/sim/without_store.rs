@@ -153,6 +153,21 @@ impl World {
         }
     }
 
+    /// Runs until every node has a map. A node with an empty disk has no copy, so it needs the store once.
+    pub(super) fn await_first_maps(&mut self) {
+        if self.plan.store_loss == StoreLoss::None {
+            return;
+        }
+        self.wait(
+            "progress (a map at every node)",
+            self.now + self.plan.healing,
+            |world| {
+                let all_run = world.hosts.values().all(|host| host.node.is_some());
+                all_run && world.without_store.unchecked.values().all(|has_map| *has_map)
+            },
+        );
+    }
+
     /// Cuts the power of all nodes, if the run has this fault and syncs all writes. Returns whether it did.
     pub(super) fn cut_power_without_store(&mut self) -> bool {
         let cuts = self.without_store.victim.is_some() && self.plan.fsync == Fsync::Always;
