@@ -27,6 +27,7 @@ fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
     let (data, entropy) = (DataId(node), node);
     let mut core = Core::open(options, Start { data, entropy }, Now::default(), &mut store).unwrap();
     core.state.membership.in_sync = vec![Member::new(node, data)];
+    core.state.membership.replicas = [NodeId(node)].into();
     core.state.ready = true;
     (core, store)
 }
