@@ -334,6 +334,9 @@ impl World {
                 self.check_old_lease(*group, node, *epoch);
                 "take-over"
             }
+            Observation::DivergenceRecorded { group, .. } if self.has_unverified_epoch(*group) => {
+                "divergence recorded after an unverified election"
+            }
             Observation::CertificateOpened { group, .. } | Observation::DivergenceRecorded { group, .. }
                 if self.plan.mode_of(*group).is_voting() =>
             {

@@ -33,6 +33,16 @@ impl World {
         self.must("voting", verdict);
     }
 
+    /// Returns whether a restarted replica has helped to elect a primary without verifying its log. A replica must then
+    /// record the writes that it truncates. The durability checker still requires that none of them was acknowledged.
+    pub(super) fn has_unverified_epoch(&self, group: GroupId) -> bool {
+        let mut on_disks = self
+            .hosts
+            .values()
+            .filter_map(|host| hard_state(&host.disk, group).ok().flatten());
+        on_disks.any(|hard| hard.configuration.unverified > Epoch::ZERO)
+    }
+
     /// Checks that no other replica of a voting group has a lease when a new primary begins to serve.
     pub(super) fn check_old_lease(&mut self, group: GroupId, new: NodeId, epoch: Epoch) {
         if !self.plan.mode_of(group).is_voting() || self.plan.profile == Profile::BeyondBound {
