@@ -9,6 +9,9 @@ const FEW_KEYS: u32 = 1_000;
 const PASSES_MAX: u32 = 8;
 /// The size of a page doubles after this many pages of a batch, so that a pass overtakes the new retry outcomes.
 const PAGES_PER_DOUBLING: u32 = 2;
+/// After this many pages of one pass, its pages grow beyond `Settings::page_bytes`, up to the source's own limit. Even a
+/// sealed pass must overtake the retry outcomes that clients add in other slots.
+const LONG_PASS_PAGES: u32 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -51,6 +54,7 @@ pub(crate) struct Pass {
     /// `settled` and `read_at` of the first page. The pass is only certain to contain the changes up to that page.
     start: Option<(Version, Index)>,
     cost: u64,
+    pages: u32,
 }
 
 /// A complete pass.
@@ -84,10 +88,11 @@ impl Batch {
         start.map_or(Version(u64::MAX), |(settled, _)| settled)
     }
 
-    /// The budget of the next page, if the throttle allows `allowed`. It is at most `most`.
+    /// The budget of the next page, if the throttle allows `allowed`. It exceeds `most` only in a long pass.
     pub(crate) fn budget(&self, allowed: u32, most: u32) -> u32 {
         let factor = 2_u32.saturating_pow(self.pages / PAGES_PER_DOUBLING);
-        allowed.saturating_mul(factor).min(most)
+        let beyond = 2_u32.saturating_pow(self.pass.pages.saturating_sub(LONG_PASS_PAGES) / PAGES_PER_DOUBLING);
+        allowed.saturating_mul(factor).min(most).saturating_mul(beyond)
     }
 
     /// Records that the destination has stored a page. Returns the pass if this was its last page.
@@ -95,6 +100,7 @@ impl Batch {
         let is_first = self.pass.start.is_none();
         let (settled, through) = *self.pass.start.get_or_insert((page.settled, page.read_at.index));
         self.pages = self.pages.saturating_add(1);
+        self.pass.pages = self.pass.pages.saturating_add(1);
         self.pass.cost += u64::from(page.cost);
         if let Some(next) = &page.next {
             self.pass.resume = next.clone();
@@ -107,5 +113,27 @@ impl Batch {
         self.passes += 1;
         let is_close = (is_first && page.keys < FEW_KEYS) || is_growing || self.passes >= PASSES_MAX;
         Some(PassEnd { through, is_close })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pages_of_a_pass_grow_until_it_ends() {
+        let mut batch = Batch::new(SlotSet::ALL);
+        let page = MovePage {
+            next: Some(Bytes::from_static(b"more")),
+            ..MovePage::default()
+        };
+        let mut budgets = Vec::new();
+        for _ in 0..80 {
+            budgets.push(batch.budget(100, 1_000));
+            batch.imported(&page);
+        }
+        assert_eq!([0, 2, 64, 70].map(|page| budgets[page]), [100, 200, 1_000, 8_000]);
+        batch.imported(&MovePage::default());
+        assert_eq!(batch.budget(100, 1_000), 1_000);
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub struct Settings {
     /// Maximum number of slots that are sealed together.
     pub batch_slots: usize,
-    /// Approximate maximum size of a page, in bytes.
+    /// Approximate maximum size of a page, in bytes. Only a long pass over the changes exceeds it.
     pub page_bytes: u32,
     /// The throttle never goes below this rate, in bytes per second, so that every move finishes.
     pub min_rate: u64,
@@ -353,7 +353,7 @@ impl Driver {
                 self.store(MoveChange::Seal(Box::new(slots)))
             }
             Stage::Sealing { .. } => self.call(from, MoveStep::Seal { round, slots }),
-            Stage::Sealed(_) => self.pull(changes, most),
+            Stage::Sealed(_) => self.pull(changes, batch.budget(most, most)),
             Stage::Closing(_) => self.call(self.assignment.record.to, MoveStep::Seal { round, slots }),
             Stage::Deciding(seal) => self.decide(seal),
         };
