@@ -210,13 +210,11 @@ async fn median_latency(kv: &mut Kv, is_over: &Cell<bool>) -> Duration {
 async fn hostile_clients_exhaust_no_process_and_starve_no_other_client() {
     let Some(mut world) = World::new().await else { return };
     world.settings.push(("FULCRUM__SHARD_NODE__MEMORY", "64MiB"));
-    world.gate_settings = vec![
-        ("FULCRUM__ROUTER__MEMORY", "64MiB"),
-        ("FULCRUM__COORDINATOR__MEMORY", "64MiB"),
-    ];
+    world.gate_settings = vec![("FULCRUM__ROUTER__MEMORY", "64MiB")];
     (0..3).for_each(|_| world.add_node());
     world.add_router();
     world.wait_for_router();
+    world.gate_settings = vec![("FULCRUM__COORDINATOR__MEMORY", "64MiB")];
     let coordinator = world.coordinator();
     let coordinator_address = coordinator.address();
     for (name, mode) in [("attacked", "raft"), ("innocent", "raft"), ("siblings", "leaderless")] {
