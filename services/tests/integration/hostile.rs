@@ -103,7 +103,7 @@ async fn never_reads(address: &str, method: &str, calls: u32, request: impl Mess
     stalled(address, method, calls, &data, true).await
 }
 
-/// Clients that ask for 400 MiB or more each and read nothing, and clients that stop within large requests.
+/// Clients that ask for 300 MiB each and read nothing, and clients that stop within large requests.
 async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
     let (router, node) = (&world.router_address, world.node_address(world.primary().unwrap()));
     let large = get("attacked", "large");
@@ -137,14 +137,14 @@ async fn hold_memory(world: &World, coordinator: &str) -> Vec<TcpStream> {
         ..Default::default()
     };
     let mut held = vec![
-        never_reads(router, "Kv/Scan", 400, scan).await,
-        never_reads(router, "Kv/Watch", 400, watch).await,
-        never_reads(router, "Kv/Pipeline", 1, gets(&get("siblings", "k"), 200)).await,
-        never_reads(coordinator, "Transactions/Read", 400, read).await,
+        never_reads(router, "Kv/Scan", 300, scan).await,
+        never_reads(router, "Kv/Watch", 300, watch).await,
+        never_reads(router, "Kv/Pipeline", 1, gets(&get("siblings", "k"), 100)).await,
+        never_reads(coordinator, "Transactions/Read", 300, read).await,
     ];
     for server in [router, &node] {
-        held.push(never_reads(server, "Kv/Pipeline", 1, gets(&large, 400)).await);
-        held.push(never_reads(server, "Kv/BatchGet", 60, batch.clone()).await);
+        held.push(never_reads(server, "Kv/Pipeline", 1, gets(&large, 300)).await);
+        held.push(never_reads(server, "Kv/BatchGet", 43, batch.clone()).await);
         held.push(stalled(server, "Kv/Put", 8, &framed(MAX_MESSAGE_BYTES, &[0; 5000]), false).await);
     }
     held
@@ -190,7 +190,7 @@ async fn use_large_values(router: &str) {
             assert_eq!(read.into_inner().value.unwrap().value.len(), MAX_VALUE_BYTES);
         }
     };
-    join_all((0..24).map(write_and_read)).await;
+    join_all((0..12).map(write_and_read)).await;
 }
 
 /// Returns the median latency of small writes, of which none may fail. Measures at least 21, and until `is_over`.

@@ -8,6 +8,7 @@ use crate::kv::scan_bounds;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
 use bytes::Bytes;
+use fulcrum_common::budget::{Budget, Share};
 use fulcrum_common::key::{validate_keys, validate_writes};
 use fulcrum_common::limits::LARGE_BYTES;
 use fulcrum_replication::leaderless::{self, Input, Reply};
@@ -22,11 +23,40 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// Limit for the siblings that the writes of one request leave in place.
 const REWRITTEN_BYTES_MAX: usize = 24 * 1024 * 1024;
 
+/// Limit for the large objects of the gets that a replica has started and not answered.
+const LARGE_GETS_BYTES: usize = 8 * 1024 * 1024;
+
+/// The gets of large objects that are in flight. Each loads its objects again whenever it asks the peers, and so does
+/// each peer. Hundreds of them would stall the event loops of all replicas.
+pub(super) struct LargeGets {
+    budget: Budget,
+    /// Size of the latest one. A throttled get reports it, so that its router waits for that much memory.
+    latest_bytes: usize,
+}
+
+impl Default for LargeGets {
+    fn default() -> Self {
+        Self {
+            budget: Budget::new(LARGE_GETS_BYTES),
+            latest_bytes: 0,
+        }
+    }
+}
+
+impl LargeGets {
+    fn count(&mut self, bytes: usize) -> Share {
+        self.latest_bytes = bytes;
+        self.budget.take(bytes)
+    }
+}
+
 /// A request that the core has not answered yet.
 pub(super) struct PendingRequest {
     arrived: Mono,
     level: Level,
     kind: RequestKind,
+    /// See [`LargeGets`].
+    _share: Option<Share>,
 }
 
 enum RequestKind {
@@ -87,11 +117,41 @@ impl LeaderlessService {
                 return Ok(());
             }
         };
-        let arrived = now.mono;
-        self.requests.insert(id, PendingRequest { arrived, level, kind });
-        self.step(node, now, input)?;
+        let request = PendingRequest {
+            arrived: now.mono,
+            level,
+            kind,
+            _share: None,
+        };
+        self.start_request(node, now, id, request, input)?;
         if self.requests.contains_key(&id) {
             node.requests.insert(id, self.id, deadline + DEADLINE_MARGIN);
+        }
+        Ok(())
+    }
+
+    /// Passes a request to the core, unless it is a get and too many large ones are in flight.
+    fn start_request(
+        &mut self,
+        node: &mut NodeContext,
+        now: Now,
+        id: RequestId,
+        request: PendingRequest,
+        input: Input,
+    ) -> Result<(), ReplicaFault> {
+        let is_get = matches!(request.kind, RequestKind::Get(_));
+        if is_get && self.large_gets.budget.is_spent() {
+            node.reply(id, Err(RequestError::throttled(self.large_gets.latest_bytes)));
+            return Ok(());
+        }
+        self.requests.insert(id, request);
+        self.records.loaded_bytes = 0;
+        self.step(node, now, input)?;
+        let bytes = self.records.loaded_bytes;
+        let share = (is_get && bytes > 0).then(|| self.large_gets.count(bytes));
+        match self.requests.get_mut(&id) {
+            Some(waiting) => waiting._share = share,
+            None => node.replied.extend(share),
         }
         Ok(())
     }
@@ -276,6 +336,7 @@ impl LeaderlessService {
             arrived: now,
             level: Level::Eventual,
             kind: RequestKind::Get(Vec::new()),
+            _share: None,
         };
         let reply = Reply {
             answer: Answer::Move(Box::new(answer)),

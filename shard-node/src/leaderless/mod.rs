@@ -22,7 +22,7 @@ use crate::kv::{Forgotten, HotSlots, Tick};
 use crate::log::{ReplicaFault, durability};
 use crate::node::NodeContext;
 use crate::storage::{BatchId, Durability, GroupStore, OpenedGroup};
-use admission::PendingRequest;
+use admission::{LargeGets, PendingRequest};
 use foldhash::fast::RandomState;
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Core, Counts, Effect, Fault, Input, Options, Start, Store};
@@ -56,6 +56,7 @@ pub(crate) struct LeaderlessService {
     membership: Membership,
     moves: Moves,
     requests: HashMap<RequestId, PendingRequest, RandomState>,
+    large_gets: LargeGets,
     /// Responses that wait for [`Self::release`], each with the clock reading of its evaluation.
     evaluated_reads: Vec<(RequestId, Mono, Answered)>,
     /// Disk writes of the core that are not durable yet, each with its storage batch, in order.
@@ -101,6 +102,7 @@ impl LeaderlessService {
             membership,
             moves: Moves::default(),
             requests: HashMap::default(),
+            large_gets: LargeGets::default(),
             evaluated_reads: Vec::new(),
             writes: VecDeque::new(),
             synced_timeline: DataId::ZERO,

@@ -12,6 +12,9 @@ use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
 use fulcrum_types::{GroupId, Slot};
 
+/// Smaller records do not count towards [`Records::loaded_bytes`].
+const LARGE_RECORD_BYTES: usize = 16 * 1024;
+
 /// The records of one replica.
 pub(super) struct Records {
     group: GroupId,
@@ -21,6 +24,8 @@ pub(super) struct Records {
     pub(super) touched: TouchedKeys,
     /// See `MoveAnswer::added`. It grows only while the keyspace has a move.
     pub(super) added: u64,
+    /// Total size of the large objects that the core has read. The service resets it.
+    pub(super) loaded_bytes: usize,
 }
 
 impl Records {
@@ -31,6 +36,7 @@ impl Records {
             cache: Cache::new(cache_bytes),
             touched: TouchedKeys::new(group, generation),
             added: 0,
+            loaded_bytes: 0,
         }
     }
 
@@ -130,6 +136,11 @@ fn unreadable(cause: &mut Option<StorageError>, error: StorageError) -> Fault {
 impl leaderless::Store for Tables<'_> {
     fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let found = self.records.get(self.store, table, key);
+        if let Ok(Some(record)) = &found
+            && record.len() >= LARGE_RECORD_BYTES
+        {
+            self.records.loaded_bytes = self.records.loaded_bytes.saturating_add(record.len());
+        }
         found.map_err(|error| unreadable(&mut self.error, error))
     }
 
