@@ -14,6 +14,10 @@ use fulcrum_types::{ClientId, Index, Slot, TransactionId};
 /// The first bytes of the list's keys. No slot has this number.
 const LIST: [u8; 2] = [u8::MAX; 2];
 
+/// The smallest budget of a step that reads or deletes the list. Writes add entries at their own pace, and smaller steps
+/// would not overtake them.
+pub(super) const LIST_BUDGET_MIN: usize = 8 * 1024;
+
 /// A record that a move must copy.
 #[derive(Clone, Copy)]
 pub(in crate::kv::state_machine) enum Listed {

@@ -5,7 +5,7 @@
 //! read the list of their changes.
 
 use super::import::MovedRecord;
-use super::listed::{Listed, list_start};
+use super::listed::{LIST_BUDGET_MIN, Listed, list_start};
 use super::ownership::Task;
 use super::{TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
 use crate::bugs::Bug;
@@ -202,6 +202,9 @@ impl StateMachine {
         start: &[u8],
     ) -> Section {
         type Decode = fn(&mut Decoder) -> Result<Listed, Malformed>;
+        if section == section::LISTED {
+            page.budget = page.budget.max(LIST_BUDGET_MIN);
+        }
         let (kind, first, decode): (_, _, Decode) = match section {
             section::OUTCOMES => (StateKind::Outcome, vec![], |key| {
                 Ok(Listed::Outcome(ClientId(key.u64()?), key.u64()?))

@@ -1,6 +1,7 @@
 //! Deletes what a group no longer needs after a move. Each step deletes a bounded number of records, the same on every
 //! replica.
 
+use super::listed::LIST_BUDGET_MIN;
 use super::ownership::{PurgeCursor, Task};
 use super::skip_cost;
 use crate::kv::state_machine::applied::size_of;
@@ -20,10 +21,9 @@ impl StateMachine {
             return Ok(());
         };
         let in_values = *in_values;
-        let kind = if in_values {
-            StateKind::Value
-        } else {
-            StateKind::Touched
+        let (kind, budget) = match in_values {
+            true => (StateKind::Value, budget),
+            false => (StateKind::Touched, budget.max(LIST_BUDGET_MIN)),
         };
         let start = state_key(self.group, self.generation, kind, key);
         let (_, end) = state_range(self.group, self.generation, kind);

@@ -307,7 +307,8 @@ fn a_later_pass_reads_only_the_outcomes_and_marks_that_changed() {
     run.catch_up();
     assert_eq!(run.destination.count(StateKind::Outcome), 100);
     run.source.write(NOW, key(201, 1), increment("a", 1));
-    assert_eq!(run.catch_up().len(), 2, "one key and one outcome have changed");
+    let cost: u32 = run.catch_up().iter().map(|page| page.cost).sum();
+    assert!(cost < 500, "one key and one outcome cost {cost}");
     // The source deletes this outcome before any pass has read it.
     run.source.write(NOW, key(202, 1), increment("a", 1));
     while run.source.count(StateKind::Outcome) > 0 {
