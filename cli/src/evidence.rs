@@ -49,8 +49,10 @@ pub fn surviving_logs(
             *first.get_mut() = Index(1);
         }
         for certificate in certificates.iter().filter(|c| c.group == group.id) {
-            if let Some(promotion) = certificate.promotion {
-                starts.insert(certificate.new_epoch, promotion.index.next());
+            // After an unverified election, only the holder of the lost entries writes a certificate.
+            let common = certificate.common.filter(|_| certificate.acknowledged_lost > 0);
+            if let Some(end) = certificate.promotion.or(common) {
+                starts.insert(certificate.new_epoch, end.index.next());
             }
         }
         let last = group.replicas.iter().map(|replica| replica.last_index).max();
