@@ -116,6 +116,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// The current configuration, if its version differs.
+    #[expect(clippy::result_large_err, reason = "the change is larger than the configuration")]
     pub fn compare_and_swap(
         &mut self,
         at: Time,

@@ -192,7 +192,8 @@ fn a_dropped_tail_is_recorded_for_all_later_starts() {
     let recorded = |store: &Ended| dropped_tail(&Store::new(Box::new(open_disk(store.path()).0))).unwrap();
     assert_eq!(recorded(&intact.copy()), 0);
     let start = intact.ends[1];
-    let damages: [&dyn Fn(&mut Vec<u8>); 4] = [
+    type Damage<'a> = &'a dyn Fn(&mut Vec<u8>);
+    let damages: [Damage<'_>; 4] = [
         &|bytes| bytes[start + 2] ^= 1,
         &|bytes| bytes[start + 60] ^= 1,
         &|bytes| bytes[start..].fill(0),
