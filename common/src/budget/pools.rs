@@ -146,12 +146,14 @@ struct PoolState {
     largest: usize,
 }
 
+/// The bytes of all charges, by connection, pool and due time.
+type Holdings = HashMap<(u64, Pool, u64), (usize, Weak<ClientConnection>), RandomState>;
+
 #[derive(Debug)]
 struct State {
     tick: u64,
     pools: [PoolState; 3],
-    /// The bytes of all charges, by connection, pool and due time.
-    holdings: HashMap<(u64, Pool, u64), (usize, Weak<ClientConnection>), RandomState>,
+    holdings: Holdings,
 }
 
 impl Call {

@@ -25,6 +25,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The path of calls to the store.
 #[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "a process has only one route")]
 pub(super) enum Route {
     Direct,
     Through(Peer),
