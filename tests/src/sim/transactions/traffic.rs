@@ -81,6 +81,7 @@ impl World {
     /// Starts the given job on a client, instead of a random job.
     pub fn have(&mut self, number: usize, job: Job) {
         let now = self.now;
+        self.client(number).ids_ahead_ms = self.ids_ahead_ms();
         self.route_client(number);
         let (clients, workload) = (&mut self.transactions.clients, &self.transactions.workload);
         let wish = clients[number].start(now, workload, job, None);
