@@ -19,7 +19,7 @@ use fulcrum_common::record::{Decoder, put_varint};
 /// zero bytes.
 const KEY: &[u8] = b"disk";
 /// Key of the record about the last dropped tail. It is chosen like [`KEY`].
-const TAIL_KEY: &[u8] = b"tail";
+pub(super) const TAIL_KEY: &[u8] = b"tail";
 
 /// Returns the version of this disk, or 0 before the first increment.
 ///

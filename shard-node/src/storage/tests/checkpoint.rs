@@ -5,6 +5,7 @@
 use super::crash::number;
 use super::files::{self, JOURNALS};
 use super::mirror::open_with;
+use crate::storage::disk_version::TAIL_KEY;
 use crate::storage::{Backend, Batch, BatchDone, BatchId, DiskBackend, Reader, Space, StorageError};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -42,7 +43,9 @@ fn last_batch(reader: &dyn Reader) -> u64 {
     let mut expected: Vec<_> = kept.clone().map(|n| (number(n), value(n))).collect();
     expected.push((Bytes::from_static(LAST), counter));
     for space in Space::ALL {
-        let found: Vec<_> = reader.range(space, &[], &[]).map(Result::unwrap).collect();
+        let mut found: Vec<_> = reader.range(space, &[], &[]).map(Result::unwrap).collect();
+        // Recovery adds this record if it drops a tail of the journal.
+        found.retain(|(key, _)| space != Space::Meta || key != TAIL_KEY);
         assert!(found == expected, "wrong records in {space:?} after batch {last}");
         for n in 1..=last {
             let found = reader.get(space, &number(n)).unwrap();
