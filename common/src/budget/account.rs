@@ -9,7 +9,7 @@ use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOpe
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A response may have this size, and [`UNRESERVED_PER_KEY`] more for each key, without a reservation.
+/// A response may have this size, and `UNRESERVED_PER_KEY` more for each key, without a reservation.
 pub const UNRESERVED_BYTES: usize = 4 * 1024;
 const UNRESERVED_PER_KEY: usize = 1024;
 /// Largest reservation for a response whose size is only a guess.
