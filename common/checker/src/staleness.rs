@@ -85,7 +85,7 @@ struct KeyChecker<'a> {
     /// The versions in increasing order. Each version is paired with the earliest time at which it or a greater version
     /// was acknowledged.
     by_version: Vec<(Index, u64)>,
-    /// Maps the version and value of each lost write to the last index that the old primary's log shares with the
+    /// Maps the version and value of each lost write to the last version that the old primary's log shares with the
     /// surviving log.
     lost: BTreeMap<(Index, Option<ValueId>), Index>,
     removals: &'a Removals<'a>,
@@ -107,6 +107,9 @@ impl<'a> KeyChecker<'a> {
             };
             match shared_with_survivor(operation, logs) {
                 Some(shared) => {
+                    // After a slot move, a group's versions exceed its indices by a constant.
+                    let index = operation.position().map_or(version, |(_, at)| at.index);
+                    let shared = Index(shared.0 + version.0.saturating_sub(index.0));
                     lost.insert((version, operation.call.writes().flatten()), shared);
                 }
                 None => acks.push(SurvivingWrite { version, end, place }),
