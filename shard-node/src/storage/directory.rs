@@ -127,7 +127,9 @@ impl Directory {
                     .map_err(|e| self.io_error(e))?;
                 Ok(true)
             }
-            Err(e) => Err(self.damaged(e)),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(self.damaged(e)),
+            // A failed read does not prove damage, so the error must not advise giving up the directory.
+            Err(e) => Err(self.io_error(e)),
         }
     }
 
@@ -278,6 +280,14 @@ mod tests {
             error_of(path, &owner("one", 1)),
             StorageError::Identity { .. }
         ));
+    }
+
+    #[test]
+    fn a_failed_read_of_the_identity_is_not_damage() {
+        let temporary = tempfile::tempdir().unwrap();
+        fs::create_dir(temporary.path().join("identity")).unwrap();
+        let error = error_of(temporary.path(), &owner("one", 1));
+        assert!(matches!(error, StorageError::Io { .. }), "{error}");
     }
 
     #[test]
