@@ -11,6 +11,13 @@ use crate::storage::{Generation, StorageError};
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_types::{GroupId, Index, LogPosition, Now, RequestError};
 
+/// A replica stops applying entries after this much work in one iteration of the event loop. A small write counts 2 to
+/// 4. After a slow disk or a restart, one commit can cover hundreds of thousands of writes.
+const WORK_PER_ITERATION: usize = 8_192;
+/// A replica ignores that limit while its unapplied entries have more bytes than this. Its acknowledgements then wait,
+/// which slows the primary down.
+const BACKLOG_BYTES: usize = 32 * 1024 * 1024;
+
 impl From<ApplyError> for ReplicaFault {
     fn from(error: ApplyError) -> Self {
         match error {
@@ -46,8 +53,13 @@ fn limits(keyspace: &Keyspace) -> Limits {
 }
 
 impl KeyValueService {
-    /// Applies all committed entries. The state changes need not be durable, because a restart replays the log. The
-    /// applied index goes to disk with the next batch.
+    /// Whether the replica may apply another entry in this iteration of the event loop.
+    pub(super) fn may_apply(&self, node: &NodeContext) -> bool {
+        node.allows_work(self.apply_work, WORK_PER_ITERATION) || self.log.unapplied_bytes() > BACKLOG_BYTES
+    }
+
+    /// Applies committed entries, up to the limit for one iteration. The state changes need not be durable, because a
+    /// restart replays the log. The applied index goes to disk with the next batch.
     pub(super) fn apply(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         let applied = self.apply_committed(node, now);
         self.machine.stage_applied(&mut node.io.store);
@@ -64,8 +76,14 @@ impl KeyValueService {
 
     fn apply_committed(&mut self, node: &mut NodeContext, now: Now) -> Result<usize, ReplicaFault> {
         let mut entries = 0;
-        while let Some(entry) = self.log.next_committed() {
+        node.io.store.take_work();
+        while self.may_apply(node)
+            && let Some(entry) = self.log.next_committed()
+        {
             let outcome = self.machine.apply_next(&mut node.io.store, &entry)?;
+            let work = 1 + node.io.store.take_work().max(outcome.writes());
+            self.apply_work += work;
+            node.work += work;
             if let ApplyOutcome::Cut(answer) = &outcome {
                 self.note_cut(node, now.mono, &entry, answer);
             }

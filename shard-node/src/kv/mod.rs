@@ -76,6 +76,8 @@ pub(crate) struct KeyValueService {
     next_repair: Mono,
     log: ReplicatedLog,
     machine: StateMachine,
+    /// The work of the entries that were applied in this iteration of the event loop.
+    apply_work: usize,
     writes: Writes,
     reads: Reads,
     watches: Watches,
@@ -118,6 +120,7 @@ impl KeyValueService {
             keyspace,
             log,
             machine,
+            apply_work: 0,
             writes: Writes::default(),
             reads: Reads::default(),
             watches: Watches::default(),
@@ -132,7 +135,13 @@ impl KeyValueService {
     /// and the service applies the entries that are known to be committed.
     pub(crate) fn start(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.resume_watches(node, now);
-        self.control(node, now, Input::Tick { disk_healthy: true })
+        self.control(node, now, Input::Tick { disk_healthy: true })?;
+        // Reads must not see an older state than before the restart. Only a node that is starting has a log to replay.
+        while self.log.has_committed() {
+            self.apply_work = 0;
+            self.drain(node, now)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn tick(&mut self, node: &mut NodeContext, now: Now, tick: Tick) -> Result<(), ReplicaFault> {
@@ -195,6 +204,10 @@ impl KeyValueService {
     /// Ends an iteration of the event loop. Returns whether work remains, so that the loop must iterate again even
     /// without new events.
     pub(crate) fn end_iteration(&mut self, node: &mut NodeContext, now: Now) -> Result<bool, ReplicaFault> {
+        if self.log.has_committed() {
+            self.drain(node, now)?;
+        }
+        self.apply_work = 0;
         self.release_reads(node, now)?;
         self.release_writes(node, now);
         self.propose(node, now)?;
@@ -204,6 +217,7 @@ impl KeyValueService {
         self.reads.work = 0;
         self.evaluate_due(node)?;
         Ok(self.reads.is_evaluated()
+            || self.log.has_committed()
             || self.has_due_read()
             || self.writes.is_queued()
             || self.watches.is_behind(self.applied().index))
@@ -211,10 +225,13 @@ impl KeyValueService {
 
     /// Steps the core until it has nothing left to do, and handles the events of the log.
     fn drain(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
-        while let Some(event) = self.log.next_event(&mut node.io, now)? {
-            self.on_event(node, now, event)?;
+        loop {
+            let may_apply = self.may_apply(node);
+            match self.log.next_event(&mut node.io, now, may_apply)? {
+                Some(event) => self.on_event(node, now, event)?,
+                None => return Ok(()),
+            }
         }
-        Ok(())
     }
 
     fn on_event(&mut self, node: &mut NodeContext, now: Now, event: LogEvent) -> Result<(), ReplicaFault> {

@@ -16,6 +16,7 @@ use crate::bugs::Bug;
 use crate::event::RequestId;
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
+use crate::storage::BYTES_PER_WORK;
 use bytes::Bytes;
 use fulcrum_common::limits::MAX_BATCH_BYTES;
 use fulcrum_replication::{Answered as Permitted, ReadError, ReadId, ReadPermit, ReadWanted};
@@ -95,7 +96,7 @@ impl KeyValueService {
             Permitted::Permit(permit) => {
                 read.rounds += permit.rounds;
                 let ready = permit.at <= self.applied().index || node.io.bugs.has(Bug::ReadBeforeApplied);
-                if ready && self.reads.work < WORK_PER_ITERATION {
+                if ready && node.allows_work(self.reads.work, WORK_PER_ITERATION) {
                     return self.evaluate(node, id, read, permit);
                 }
                 self.reads.due.insert((permit.at, id));
@@ -152,7 +153,7 @@ impl KeyValueService {
 
     /// Evaluates the waiting reads whose index is now applied, up to the limit for one iteration.
     pub(super) fn evaluate_due(&mut self, node: &mut NodeContext) -> Result<(), ReplicaFault> {
-        while self.reads.work < WORK_PER_ITERATION
+        while node.allows_work(self.reads.work, WORK_PER_ITERATION)
             && self.has_due_read()
             && let Some((_, id)) = self.reads.due.pop_first()
         {
@@ -172,22 +173,34 @@ impl KeyValueService {
         read: Read,
         permit: ReadPermit,
     ) -> Result<(), ReplicaFault> {
+        node.io.store.take_work();
         let mut answer = match self.contradiction(node, &read).or_else(|| self.unserved(node, &read)) {
             Some(error) => Err(error),
             // The replication mode changed while the read waited, and the new mode does not support the read's level.
             None if !self.offers(&read) => Err(self.illegal_level(&read)),
             None => self.look_up(node, &read)?,
         };
+        let intents = match &mut answer {
+            Ok(answer) => self.find_intents(node, &read, answer)?,
+            Err(_) => FoundIntents::default(),
+        };
+        // The store does not see the reads that the cache serves.
+        let cached = match &answer {
+            Ok(Answer::Values(values)) => {
+                let large = values.iter().flatten().map(|found| found.value.len() / BYTES_PER_WORK);
+                values.len() + large.sum::<usize>()
+            }
+            _ => 1,
+        };
+        let work = node.io.store.take_work().max(cached);
+        self.reads.work += work;
+        node.work += work;
         let share = match answer.as_ref().map_or(Ok(None), |answer| node.hold_result(answer)) {
             Ok(share) => share,
             Err(throttled) => {
                 node.reply(id, Err(throttled));
                 return Ok(());
             }
-        };
-        let intents = match &mut answer {
-            Ok(answer) => self.find_intents(node, &read, answer)?,
-            Err(_) => FoundIntents::default(),
         };
         let versions_are_indexes = !self.machine.has_moved() && self.machine.version_bases().are_zero();
         let index = match &answer {
@@ -242,7 +255,6 @@ impl KeyValueService {
                     *max_bytes as usize,
                     self.scanned_slots(read).as_ref(),
                 )?;
-                self.reads.work += found.work;
                 let (mut rows, mut next) = (found.rows, found.next);
                 // The router asks many groups at once. It gets a large row only by asking for it.
                 if let (ReadKind::Query(Query::Scan { .. }), [(key, row)]) = (&read.kind, &rows[..])
@@ -281,9 +293,7 @@ impl KeyValueService {
         let mut bytes = 0;
         for key in keys {
             let value = self.machine.get(&node.io.store, key)?;
-            let size = value.as_ref().map_or(0, |v| v.value.len());
-            self.reads.work += 1 + size / 1024;
-            bytes += size;
+            bytes += value.as_ref().map_or(0, |v| v.value.len());
             if bytes > MAX_BATCH_BYTES {
                 let reason =
                     format!("the values exceed the limit of {MAX_BATCH_BYTES} bytes; read fewer keys per request");

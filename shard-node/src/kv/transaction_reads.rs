@@ -171,8 +171,7 @@ impl KeyValueService {
             return Ok(Ok(TransactionAnswer::Validation(validation)));
         }
         for (number, read) in (0..).zip(reads) {
-            let observed = self.machine.observe(&node.io.store, &read.key)?;
-            if (observed.version, observed.value.is_some()) != (read.version, read.exists) {
+            if !self.machine.is_unchanged(&node.io.store, read, self.machine.time())? {
                 let invalidated = Validation::Invalidated { read: number };
                 return Ok(Ok(TransactionAnswer::Validation(invalidated)));
             }

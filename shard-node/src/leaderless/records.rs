@@ -6,7 +6,9 @@
 use super::moves::TouchedKeys;
 use crate::kv::state_machine::{Cache, added_cost};
 use crate::log::ReplicaFault;
-use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{
+    Generation, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+};
 use bytes::Bytes;
 use fulcrum_common::keyspace::Keyspace;
 use fulcrum_replication::leaderless::{self, Fault, Table, Visitor};
@@ -65,20 +67,24 @@ impl Records {
     }
 
     /// Returns the records of a table from `start` (inclusive) to `end` (exclusive). An empty `end` means no end.
-    /// Deleted records have no value.
     pub(super) fn range<'a>(
         &self,
         store: &'a Store,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, Option<Bytes>), StorageError>> + use<'a> {
+    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
         let end = match end {
             [] => state_range(self.group, self.generation, kind_of(table)).1,
             end => self.key(table, end.max(start)),
         };
         let records = store.records(Space::State, &self.key(table, start), &end);
-        records.map(|record| record.map(|(key, value)| (key.slice(STATE_PREFIX..), value)))
+        records.map(|record| {
+            record.map(|record| Record {
+                key: record.key.slice(STATE_PREFIX..),
+                ..record
+            })
+        })
     }
 
     pub(super) fn get(&mut self, store: &Store, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
@@ -145,11 +151,15 @@ impl leaderless::Store for Tables<'_> {
     }
 
     fn scan(&mut self, table: Table, start: &[u8], end: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
+        let mut overhead = 0;
         for record in self.records.range(self.store, table, start, end) {
-            let (key, value) = record.map_err(|error| unreadable(&mut self.error, error))?;
-            if !visit(&key, value) {
+            let record = record.map_err(|error| unreadable(&mut self.error, error))?;
+            // The core limits the number of deleted records in a step. The overhead of the previous key counts as such
+            // records before this key, so that the core always advances.
+            if !(0..overhead).all(|_| visit(&record.key, None)) || !visit(&record.key, record.value) {
                 break;
             }
+            overhead = record.overhead;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::LeaderlessService;
 use crate::event::Observation;
 use crate::node::{GroupStatus, NodeContext, TransactionsStatus};
-use crate::storage::{StorageError, Store};
+use crate::storage::{Record, StorageError, Store};
 use bytes::Bytes;
 use fulcrum_replication::leaderless::{self, Counts, Table};
 use fulcrum_replication::{PeerStatus, Status};
@@ -89,7 +89,7 @@ impl LeaderlessService {
 
     /// Reads all records of a table.
     pub(crate) fn table(&self, store: &Store, table: Table) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?));
+        let live = |record: Record| Some((record.key, record.value?));
         let records = self.records.range(store, table, &[], &[]);
         records.filter_map(|record| record.map(live).transpose()).collect()
     }

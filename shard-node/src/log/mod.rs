@@ -47,7 +47,7 @@ pub(crate) enum LogEvent {
     Ordered { id: ProposalId, position: LogPosition },
     /// A proposal was not ordered and never will be.
     Rejected { id: ProposalId, reason: ProposalError },
-    /// Entries are committed: apply them until [`ReplicatedLog::next_committed`] returns none.
+    /// Entries are committed: take them from [`ReplicatedLog::next_committed`].
     Committed,
     /// Proposals through this index may be answered once they are applied.
     Acknowledged {
@@ -101,6 +101,7 @@ pub(crate) struct ReplicatedLog {
     history: History,
     /// Entries that the service has not applied yet, in order.
     unapplied: VecDeque<Entry>,
+    unapplied_bytes: usize,
     commit: Index,
     /// The `reverted_from` field of the last hard state. The core sets a new value when it detects that its disk is an
     /// older copy.
@@ -134,7 +135,7 @@ impl ReplicatedLog {
         let starts = hard_state.as_ref().map_or(&[][..], |h| &h.epoch_starts);
         let history = History::new(starts, base.position, &log);
         let is_unapplied = |entry: &&Entry| entry.position.index > start.applied;
-        let unapplied = log.iter().filter(is_unapplied).cloned().collect();
+        let unapplied: VecDeque<Entry> = log.iter().filter(is_unapplied).cloned().collect();
         let reverted_from = hard_state.as_ref().map_or(DataId::ZERO, |h| h.reverted_from);
         let core = make_core(Restored {
             boot: start.boot,
@@ -154,6 +155,7 @@ impl ReplicatedLog {
             core,
             store: storage,
             history,
+            unapplied_bytes: unapplied.iter().map(Entry::size).sum(),
             unapplied,
             commit: start.applied,
             reverted_from,
@@ -208,15 +210,21 @@ impl ReplicatedLog {
         self.input(Input::Receive { from, message });
     }
 
-    /// Returns the next event for the service, or none if the core has nothing left to do.
-    pub(crate) fn next_event(&mut self, io: &mut NodeIo, now: Now) -> Result<Option<LogEvent>, ReplicaFault> {
+    /// Returns the next event for the service, or none if the core has nothing left to do. Committed entries are an
+    /// event only if the service `may_apply` them now.
+    pub(crate) fn next_event(
+        &mut self,
+        io: &mut NodeIo,
+        now: Now,
+        may_apply: bool,
+    ) -> Result<Option<LogEvent>, ReplicaFault> {
         loop {
             while let Some(effect) = self.effects.pop() {
                 if let Some(event) = self.run(io, now, effect)? {
                     return Ok(Some(event));
                 }
             }
-            if self.has_committed() {
+            if may_apply && self.has_committed() {
                 return Ok(Some(LogEvent::Committed));
             }
             let Some(input) = self.inputs.pop_front() else {
@@ -243,7 +251,14 @@ impl ReplicatedLog {
 
     /// Takes the next committed entry. The service must apply it.
     pub(crate) fn next_committed(&mut self) -> Option<Entry> {
-        self.unapplied.pop_front_if(|e| e.position.index <= self.commit)
+        let entry = self.unapplied.pop_front_if(|e| e.position.index <= self.commit)?;
+        self.unapplied_bytes -= entry.size();
+        Some(entry)
+    }
+
+    /// Size of the entries that the service has not applied yet, committed or not.
+    pub(crate) fn unapplied_bytes(&self) -> usize {
+        self.unapplied_bytes
     }
 
     /// Records that the service has applied all entries through this index.

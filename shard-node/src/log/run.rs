@@ -5,7 +5,7 @@ use crate::bugs::Bug;
 use crate::event::{Observation, Output};
 use crate::storage::{BatchId, Durability};
 use fulcrum_replication::{Divergence, Effect, Input, LogChange, Message};
-use fulcrum_types::{DataId, Epoch, Fsync, Index, NodeId, Now, WriteId};
+use fulcrum_types::{DataId, Entry, Epoch, Fsync, Index, NodeId, Now, WriteId};
 
 impl ReplicatedLog {
     /// Runs one effect. Returns an event if the service has to act on it.
@@ -130,12 +130,13 @@ impl ReplicatedLog {
             LogChange::Compact { .. } | LogChange::EmptyEpoch { .. } | LogChange::EpochNeverLed { .. } => {}
             LogChange::Append(entries) => {
                 self.history.append(entries);
+                self.unapplied_bytes += entries.iter().map(Entry::size).sum::<usize>();
                 self.unapplied.extend(entries.iter().cloned());
             }
             LogChange::Truncate { from } => {
                 self.history.truncate(*from);
-                while self.unapplied.back().is_some_and(|entry| entry.position.index >= *from) {
-                    self.unapplied.pop_back();
+                while let Some(entry) = self.unapplied.pop_back_if(|entry| entry.position.index >= *from) {
+                    self.unapplied_bytes -= entry.size();
                 }
                 return Some(LogEvent::Truncated { from: *from });
             }
@@ -152,7 +153,7 @@ impl ReplicatedLog {
             LogChange::Diverged(divergence) => self.report_divergence(io, divergence),
             LogChange::InstallSnapshot { meta, .. } => {
                 self.history.replace(&meta.epoch_starts, meta.position);
-                self.unapplied.clear();
+                (self.unapplied, self.unapplied_bytes) = Default::default();
                 self.commit = meta.position.index;
                 let snapshot = Some(meta.position);
                 return Some(LogEvent::StateReplaced { snapshot });
@@ -160,7 +161,7 @@ impl ReplicatedLog {
             LogChange::DropState { .. } => {
                 self.reverted_from = DataId::ZERO;
                 self.history = Default::default();
-                self.unapplied.clear();
+                (self.unapplied, self.unapplied_bytes) = Default::default();
                 self.commit = Index::ZERO;
                 return Some(LogEvent::StateReplaced { snapshot: None });
             }

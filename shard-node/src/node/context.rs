@@ -18,6 +18,11 @@ use std::sync::Arc;
 const OWN: u64 = 1 << 63;
 /// Limit for the large results of reads that are evaluated and have not left the node.
 const READ_RESULT_BYTES: usize = 32 * 1024 * 1024;
+/// All replicas together stop applying entries and evaluating reads after this much work in one iteration of the event
+/// loop. A small record counts 1, and so does each KiB.
+const WORK_PER_ITERATION: usize = 32_768;
+/// Each replica may do this much work in every iteration, so that other groups cannot starve it.
+const WORK_RESERVED: usize = 64;
 
 /// The parts of a node that its replicas share.
 pub(crate) struct NodeContext {
@@ -38,6 +43,8 @@ pub(crate) struct NodeContext {
     pub(crate) replied: Vec<Share>,
     /// How many bytes of hot records each replica may cache.
     pub(crate) cache_share: usize,
+    /// The work of the entries and reads of this iteration.
+    pub(crate) work: usize,
 }
 
 impl NodeContext {
@@ -57,6 +64,7 @@ impl NodeContext {
             calls: Default::default(),
             write_latencies: Default::default(),
             own_proposals: 0,
+            work: 0,
             read_results: Budget::new(READ_RESULT_BYTES),
             replied: Vec::new(),
         }
@@ -83,6 +91,11 @@ impl NodeContext {
             return Err(RequestError::Overloaded);
         }
         Ok(())
+    }
+
+    /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
+    pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
+        done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {

@@ -205,6 +205,7 @@ impl Node {
     /// without new events.
     pub fn end_iteration(&mut self, now: Now, out: &mut Vec<Output>) -> bool {
         let mut again = false;
+        self.context.work = 0;
         if self.fatal.is_none() {
             self.each(now, |replica, node| {
                 again |= replica.end_iteration(node, now)?;

@@ -80,8 +80,42 @@ pub type Notifier = Arc<dyn Fn(BatchDone) + Send + Sync>;
 /// Records in key order.
 pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
-/// Records in key order, including deleted ones, which have no value.
-pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Option<Bytes>), StorageError>> + 'a>;
+/// Records in key order, including deleted ones.
+pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<Record, StorageError>> + 'a>;
+
+/// Reading this many bytes is one unit of work, like reading a small record.
+pub const BYTES_PER_WORK: usize = 1_024;
+
+/// The newest version of a key, as a walk finds it.
+#[derive(Debug)]
+pub struct Record {
+    /// The key.
+    pub key: Bytes,
+    /// `None` if the key is deleted.
+    pub value: Option<Bytes>,
+    /// The work of reading large values that the walk does not return. Until a merge drops the older versions of a key,
+    /// each walk reads them too.
+    pub overhead: usize,
+}
+
+impl Record {
+    pub(super) fn new(key: Bytes, value: Option<Bytes>) -> Self {
+        let overhead = 0;
+        Self { key, value, overhead }
+    }
+
+    /// The work of reading this record.
+    #[must_use]
+    pub fn work(&self) -> usize {
+        1 + self.overhead + (self.key.len() + self.value.as_ref().map_or(0, Bytes::len)) / BYTES_PER_WORK
+    }
+
+    /// The part of the work that has not produced a value.
+    #[must_use]
+    pub fn wasted(&self) -> usize {
+        self.value.as_ref().map_or_else(|| self.work(), |_| self.overhead)
+    }
+}
 
 /// Reads from the store or from a snapshot of it.
 pub trait Reader {
@@ -94,7 +128,7 @@ pub trait Reader {
 
     /// Returns the records from `start` (inclusive) to `end` (exclusive), in key order. An empty `end` means no end.
     fn range<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RangeIter<'a> {
-        let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?));
+        let live = |record: Record| Some((record.key, record.value?));
         Box::new(
             self.records(space, start, end)
                 .filter_map(move |record| record.map(live).transpose()),

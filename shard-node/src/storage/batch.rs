@@ -1,7 +1,7 @@
 //! Write batches: sets of changes that become durable atomically. Reads can see a batch's changes before they are
 //! durable.
 
-use super::backend::{Reader, RecordIter, Space};
+use super::backend::{Reader, Record, RecordIter, Space};
 use super::changes::{Changes, group_of};
 use super::error::StorageError;
 use bytes::Bytes;
@@ -213,20 +213,21 @@ struct Merge<'a> {
 }
 
 impl Iterator for Merge<'_> {
-    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
+    type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let Some((changed, _)) = self.changes.peek() else {
             return self.below.next();
         };
-        match self.below.peek() {
-            Some(Err(_)) => return self.below.next(),
-            Some(Ok((key, _))) if key < changed => return self.below.next(),
-            Some(Ok((key, _))) if key == changed => {
-                self.below.next();
-            }
-            _ => {}
-        }
-        self.changes.next().map(Ok)
+        let overhead = match self
+            .below
+            .next_if(|below| below.as_ref().map_or(true, |below| below.key <= changed))
+        {
+            Some(Ok(replaced)) if replaced.key == changed => replaced.work() - 1,
+            Some(earlier) => return Some(earlier),
+            None => 0,
+        };
+        let (key, value) = self.changes.next()?;
+        Some(Ok(Record { key, value, overhead }))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The trees receive data only from checkpoints, as finished tables. Their memtables stay empty.
 
-use super::backend::{Reader, RecordIter, Space};
+use super::backend::{BYTES_PER_WORK, Reader, Record, RecordIter, Space};
 use super::batch::Batch;
 use super::checkpoint::Checkpoint;
 use super::directory::{Directory, is_full};
@@ -15,7 +15,6 @@ use fulcrum_common::open_files;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::config::CompressionPolicy;
 use lsm_tree::merge::Merger;
-use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice, Table};
 use std::any::Any;
@@ -210,11 +209,26 @@ impl Engine {
             })
         };
         let runs = runs.into_iter().filter(|run| !run.is_empty());
-        let newest = MvccStream::new(Merger::new(runs.map(read_run).collect()));
-        Box::new(newest.map(|record| {
-            let record = record.map_err(|error| self.failure(&error))?;
-            let value = (!record.is_tombstone()).then(|| Bytes::copy_from_slice(&record.value));
-            Ok((Bytes::copy_from_slice(&record.key.user_key), value))
+        // The versions of a key arrive newest first.
+        let mut versions = Merger::new(runs.map(read_run).collect()).peekable();
+        let mut next = move || {
+            let Some(newest) = versions.next().transpose()? else {
+                return Ok(None);
+            };
+            let (key, mut overhead) = (&newest.key.user_key, 0);
+            while let Some(older) =
+                versions.next_if(|next| next.as_ref().map_or(true, |next| next.key.user_key == *key))
+            {
+                overhead += older?.value.len() / BYTES_PER_WORK;
+            }
+            let value = (!newest.is_tombstone()).then(|| Bytes::copy_from_slice(&newest.value));
+            let key = Bytes::copy_from_slice(key);
+            Ok(Some(Record { key, value, overhead }))
+        };
+        Box::new(std::iter::from_fn(move || {
+            next()
+                .map_err(|error: lsm_tree::Error| self.failure(&error))
+                .transpose()
         }))
     }
 

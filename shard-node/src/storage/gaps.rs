@@ -1,18 +1,18 @@
 //! Gaps: key ranges that are known to hold only dead records. A walk over the state jumps over them.
 //!
 //! A deleted key stays in memory and in the tables until a merge drops it. Without gaps, each scan of a queue would
-//! read all keys that were ever deleted from it. A walk records one gap per [`GAP_RECORDS`] consecutive dead records.
-//! A put removes the gap that contains its key, so one put makes a walk read at most that many records again.
+//! read all keys that were ever deleted from it. A walk records one gap for each [`GAP_WORK`] that it spends on
+//! consecutive dead records. A put removes the gap that contains its key, so a walk repeats only that much work.
 
-use super::backend::RecordIter;
+use super::backend::{Record, RecordIter};
 use super::error::StorageError;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-/// Maximum number of dead records in one gap.
-const GAP_RECORDS: usize = 512;
+/// The work that one gap saves. A small record counts 1.
+const GAP_WORK: usize = 512;
 /// Memory limit of one set of gaps. It is enough for about 15 million short keys.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a gap in addition to its keys.
@@ -77,7 +77,7 @@ pub(super) struct Walk<'a, F> {
     /// Returns the records from a key on. A record must stay dead until its key is put again.
     seek: F,
     records: RecordIter<'a>,
-    /// The key from which all records were dead, and the number of those records.
+    /// The key from which all records were dead, and the work of reading them.
     run: Option<(Bytes, usize)>,
 }
 
@@ -91,9 +91,9 @@ impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Walk<'a, F> {
         }
     }
 
-    fn pass_dead(&mut self, key: &Bytes) {
-        let mut gaps = self.gaps.borrow_mut();
-        let (from, count) = self.run.take().unwrap_or_else(|| (key.clone(), 0));
+    fn pass_dead(&mut self, record: &Record) {
+        let (key, mut gaps) = (&record.key, self.gaps.borrow_mut());
+        let (from, work) = self.run.take().unwrap_or_else(|| (key.clone(), 0));
         self.run = Some(match gaps.around(key) {
             Some((start, end)) => {
                 if from < start {
@@ -102,23 +102,23 @@ impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Walk<'a, F> {
                 self.records = (self.seek)(&end);
                 (end, 0)
             }
-            None if count + 1 == GAP_RECORDS => {
+            None if work + record.work() >= GAP_WORK => {
                 let end = Bytes::from([key, &[0][..]].concat());
                 gaps.insert(from, end.clone());
                 (end, 0)
             }
-            None => (from, count + 1),
+            None => (from, work + record.work()),
         });
     }
 }
 
 impl<'a, F: Fn(&[u8]) -> RecordIter<'a>> Iterator for Walk<'a, F> {
-    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
+    type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let record = self.records.next()?;
         match &record {
-            Ok((key, None)) => self.pass_dead(key),
+            Ok(record) if record.value.is_none() => self.pass_dead(record),
             _ => self.run = None,
         }
         Some(record)

@@ -188,7 +188,8 @@ impl GroupStore {
 
     /// Removes all records of a group, except those that `kept` names.
     ///
-    /// Each call deletes at most `most` records. Repeat the call with the same cursor until it returns true.
+    /// Each call deletes at most `most` records, and fewer if they are large. Repeat the call with the same cursor until
+    /// it returns true.
     pub fn remove(
         store: &mut Store,
         group: GroupId,
@@ -469,8 +470,8 @@ fn corrupt(group: GroupId, index: Index, reason: impl ToString) -> StorageError 
     }
 }
 
-/// Deletes records while `budget` lasts. Each record costs 1, also if it is deleted already. Returns the key at which
-/// to continue, or `None` if the range is finished.
+/// Deletes records while `budget` lasts. Each record costs its work, also if it is deleted already. Returns the key at
+/// which to continue, or `None` if the range is finished.
 fn delete_range(
     store: &mut Store,
     space: Space,
@@ -480,13 +481,13 @@ fn delete_range(
 ) -> Result<Option<Bytes>, StorageError> {
     let (mut doomed, mut next) = (Vec::new(), None);
     for record in store.records(space, start, end) {
-        let (key, value) = record?;
+        let record = record?;
         if *budget == 0 {
-            next = Some(key);
+            next = Some(record.key);
             break;
         }
-        *budget -= 1;
-        doomed.extend(value.map(|_| key));
+        *budget = budget.saturating_sub(record.work());
+        doomed.extend(record.value.map(|_| record.key));
     }
     for key in doomed {
         store.delete(space, key);

@@ -60,11 +60,13 @@ pub enum StateKind {
     ClientDue = 20,
     /// Index of the transactions that are prepared, or committed and not yet resolved by all participants.
     OpenTransaction = 21,
+    /// Key -> its large value. The key's record of the kind `Value` holds only a summary.
+    LargeValue = 22,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 14] = [
+    pub const ALL: [StateKind; 15] = [
         StateKind::Applied,
         StateKind::Value,
         StateKind::Due,
@@ -79,6 +81,7 @@ impl StateKind {
         StateKind::ImportedMarker,
         StateKind::ClientDue,
         StateKind::OpenTransaction,
+        StateKind::LargeValue,
     ];
 
     /// Returns the kind of an ordered group with this tag.

@@ -4,7 +4,7 @@
 //! [`MemoryDisk::complete`], or at once on a disk from [`MemoryDisk::immediate`]. A crash rolls back unsynced batches.
 //! The caller chooses how many of them survive, so tests can try every prefix that the guarantees allow.
 
-use super::backend::{Backend, BatchDone, BatchId, Notifier, Reader, RecordIter, Space};
+use super::backend::{Backend, BatchDone, BatchId, Notifier, Reader, Record, RecordIter, Space};
 use super::batch::Batch;
 use super::error::StorageError;
 use super::log::record_of;
@@ -367,12 +367,14 @@ impl MapRange {
 }
 
 impl Iterator for MapRange {
-    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
+    type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.piece.is_empty() {
             self.refill();
         }
-        self.piece.pop_front().map(|(key, value)| Ok((key, Some(value))))
+        self.piece
+            .pop_front()
+            .map(|(key, value)| Ok(Record::new(key, Some(value))))
     }
 }

@@ -73,7 +73,9 @@ mod writer;
 
 pub use annotations::{annotations, put_annotation};
 pub(crate) use applied::read_applied;
-pub use backend::{Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, RecordIter, Space};
+pub use backend::{
+    BYTES_PER_WORK, Backend, BatchDone, BatchId, Durability, Notifier, RangeIter, Reader, Record, RecordIter, Space,
+};
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use directory::DataDirectoryOwner;
@@ -87,4 +89,4 @@ pub use keys::{Generation, StateKind, state_key, state_range};
 pub use memory::{MemoryBackend, MemoryDisk};
 pub use reclaim::Discarded;
 pub use snapshot::{SNAPSHOT_PART_BYTES, SnapshotSource};
-pub use store::{Store, StoreSnapshot};
+pub use store::{SEEK_WORK, Store, StoreSnapshot};

@@ -23,8 +23,8 @@ use fulcrum_types::GroupId;
 /// Approximate size of a part, in bytes.
 pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
 
-/// Maximum number of deleted records that one part skips. A part can therefore be empty.
-const DELETED_PER_PART: usize = 8_192;
+/// Maximum work that one part spends on deleted and overwritten records. A part can therefore be empty.
+const WASTED_PER_PART: usize = 8_192;
 
 /// Reads a group's state part by part. It holds a store snapshot, so drop it when the transfer ends.
 pub struct SnapshotSource {
@@ -73,15 +73,15 @@ impl SnapshotSource {
         let Some(start) = self.next.take() else {
             return Ok(None);
         };
-        let (mut content, mut deleted) = (BytesMut::new(), 0);
+        let (mut content, mut wasted) = (BytesMut::new(), 0);
         for record in self.snapshot.records(Space::State, &start, &self.end) {
-            let (key, value) = record?;
-            if deleted == DELETED_PER_PART {
-                self.next = Some(key);
+            let record = record?;
+            if wasted >= WASTED_PER_PART {
+                self.next = Some(record.key);
                 break;
             }
-            let Some(value) = value else {
-                deleted += 1;
+            wasted += record.wasted();
+            let (key, Some(value)) = (record.key, record.value) else {
                 continue;
             };
             let size = key.len() + value.len() + 8;

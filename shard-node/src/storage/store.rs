@@ -1,13 +1,13 @@
 //! The store of a node: the open batch and the batch in flight, both in memory, on top of a backend.
 
-use super::backend::{Backend, BatchId, Durability, Reader, RecordIter, Space};
+use super::backend::{BYTES_PER_WORK, Backend, BatchId, Durability, Reader, Record, RecordIter, Space};
 use super::batch::{Batch, get_through, records_through};
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::reclaim::Discarded;
 use bytes::Bytes;
 use fulcrum_types::GroupId;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use std::sync::Arc;
 /// Default limit for applied state that is not written yet, in bytes of keys and values. A restart rebuilds that state
 /// from the log.
 const DEFERRED_BYTES: usize = 8 * 1024 * 1024;
+
+/// The work of starting a walk. A small record counts 1.
+pub const SEEK_WORK: usize = 32;
 
 /// Old state of a group that no read can reach any more. The store frees its disk space once the batch that replaced
 /// the state is durable.
@@ -53,6 +56,7 @@ pub struct Store {
     deleted: RefCell<Gaps>,
     /// Ranges of the state that hold no record which [`Store::visible`] returns.
     hidden: RefCell<Gaps>,
+    work: Cell<usize>,
 }
 
 impl Store {
@@ -74,6 +78,7 @@ impl Store {
             certificate_writes: 0,
             deleted: RefCell::default(),
             hidden: RefCell::default(),
+            work: Cell::default(),
         }
     }
 
@@ -84,13 +89,23 @@ impl Store {
         self
     }
 
+    /// Returns the work of all reads and changes since the last call. A small record counts 1, and so does each KiB.
+    pub fn take_work(&self) -> usize {
+        self.work.take()
+    }
+
+    fn count(&self, work: usize) {
+        self.work.set(self.work.get().saturating_add(work));
+    }
+
     /// Sets a value. Reads see it at once. It becomes durable with the batch that [`Store::require`] returns.
     pub fn put(&mut self, space: Space, key: Bytes, value: Bytes) {
-        self.invalidate_gaps(space, &key);
+        self.before_put(space, &key, &value);
         self.open.set(space, key, Some(value));
     }
 
-    fn invalidate_gaps(&mut self, space: Space, key: &[u8]) {
+    fn before_put(&mut self, space: Space, key: &[u8], value: &[u8]) {
+        self.count(1 + value.len() / BYTES_PER_WORK);
         if space == Space::State {
             self.deleted.get_mut().invalidate(key);
             self.hidden.get_mut().invalidate(key);
@@ -105,7 +120,11 @@ impl Store {
         end: &'a [u8],
         is_hidden: impl Fn(&Bytes) -> bool + Copy + 'a,
     ) -> RecordIter<'a> {
-        let hide = move |(key, value): (Bytes, Option<Bytes>)| (key, value.filter(|value| !is_hidden(value)));
+        let hide = move |mut record: Record| {
+            let hidden = record.value.take_if(|value| is_hidden(value));
+            record.overhead += hidden.map_or(0, |value| value.len() / BYTES_PER_WORK);
+            record
+        };
         Box::new(Walk::new(&self.hidden, start, move |from: &[u8]| -> RecordIter<'a> {
             Box::new(
                 self.all_records(Space::State, from, end)
@@ -116,7 +135,9 @@ impl Store {
 
     fn all_records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {
         let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        records_through(once(&self.open).chain(flying), &*self.backend, space, start, end)
+        let records = records_through(once(&self.open).chain(flying), &*self.backend, space, start, end);
+        self.count(SEEK_WORK);
+        Box::new(records.inspect(|record| self.count(record.as_ref().map_or(0, Record::work))))
     }
 
     /// Sets a record of a loss certificate, and counts the write.
@@ -138,7 +159,7 @@ impl Store {
             !matches!(self.get(space, &key), Ok(Some(_))),
             "`put_new` was called for a key that has a value"
         );
-        self.invalidate_gaps(space, &key);
+        self.before_put(space, &key, &value);
         self.open.set_new(space, key, value);
     }
 
@@ -151,6 +172,7 @@ impl Store {
 
     /// Removes a key.
     pub fn delete(&mut self, space: Space, key: Bytes) {
+        self.count(1);
         self.open.set(space, key, None);
     }
 
@@ -324,7 +346,9 @@ impl Store {
 impl Reader for Store {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let flying = self.in_flight.as_ref().map(|(_, batch)| &**batch);
-        get_through(once(&self.open).chain(flying), &*self.backend, space, key)
+        let value = get_through(once(&self.open).chain(flying), &*self.backend, space, key)?;
+        self.count(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_WORK);
+        Ok(value)
     }
 
     fn records<'a>(&'a self, space: Space, start: &[u8], end: &[u8]) -> RecordIter<'a> {

@@ -15,18 +15,21 @@
 use super::moves::Ownership;
 use super::retry::Place;
 use super::transactions::Moment;
-use super::value::ValueRecord;
+use super::value::Summary;
 use super::{ApplyOutcome, ApplyRejection, StateMachine, damaged};
 use crate::bugs::Bug;
-use crate::storage::{Generation, Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{
+    Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_common::key::{Partitioning, slot_of};
 use fulcrum_common::record::log::{get_position, put_position};
 use fulcrum_common::record::{Decoder, Malformed, put_varint};
 use fulcrum_types::{CutAnswer, CutId, CutPage, CutPoint, CutStep, GroupId, ReplicatedTime};
+use std::iter::Peekable;
 
-/// Maximum number of keys read for one page. This limits the duration of an event loop iteration.
-const RECORDS_A_PAGE: usize = 8_192;
+/// Maximum work for one page. A small record counts 1. This limits the duration of an event loop iteration.
+const WORK_PER_PAGE: usize = 8_192;
 
 /// The last cut of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,37 +163,38 @@ pub(crate) fn page(
         state.records(Space::State, &from, &to).peekable()
     };
     let (mut values, mut intents) = (range(StateKind::Value), range(StateKind::Intent));
-    let owned = Ownership::load(state, Place { group, generation })?.owned();
+    let place = Place { group, generation };
+    let owned = Ownership::load(state, place)?.owned();
     let mut page = CutPage {
         slots: owned.map(Box::new),
         ..CutPage::default()
     };
-    let (mut bytes, mut looked_at) = (0, 0);
+    let (mut bytes, mut work) = (0, 0);
     loop {
         let value = next_key(values.peek())?;
         let intent = next_key(intents.peek())?;
         let Some(key) = value.iter().chain(&intent).min().cloned() else {
             return Ok(page);
         };
-        if bytes >= max_bytes || looked_at >= RECORDS_A_PAGE {
+        if bytes >= max_bytes || work >= WORK_PER_PAGE {
             page.next = Some(key);
             return Ok(page);
         }
-        looked_at += 1;
         bytes += key.len();
-        if value.as_ref() == Some(&key)
-            && let Some((_, Some(found))) = values.next().transpose()?
+        let mut take = |records: &mut Peekable<RecordIter<'_>>, next: Option<Bytes>| {
+            let record = records.next_if(|_| next.as_ref() == Some(&key)).transpose()?;
+            work += record.as_ref().map_or(0, Record::work);
+            Ok::<_, StorageError>(record.and_then(|record| record.value))
+        };
+        if let Some(stored) = take(&mut values, value)?
+            && owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)))
+            && Summary::decode(stored.clone())?.current(at).is_some()
+            && let Some(versioned) = place.record(state, &key, stored)?.visible(at)
         {
-            let record = ValueRecord::decode(found).map_err(|e| damaged("value", e))?;
-            let is_owned = owned.is_none_or(|owned| owned.contains(slot_of(&key, partitioning)));
-            if let Some(versioned) = record.visible(at).filter(|_| is_owned) {
-                bytes += versioned.value.len();
-                page.rows.push((key.clone(), versioned));
-            }
+            bytes += versioned.value.len();
+            page.rows.push((key.clone(), versioned));
         }
-        if intent.as_ref() == Some(&key)
-            && let Some((_, Some(found))) = intents.next().transpose()?
-        {
+        if let Some(found) = take(&mut intents, intent)? {
             bytes += found.len();
             let read = super::transactions::pinned::intent(state, group, generation, at, key, found)?;
             page.intents.push(read);
@@ -198,11 +202,11 @@ pub(crate) fn page(
     }
 }
 
-type Peeked<'a> = Option<&'a Result<(Bytes, Option<Bytes>), StorageError>>;
+type Peeked<'a> = Option<&'a Result<Record, StorageError>>;
 
 fn next_key(peeked: Peeked<'_>) -> Result<Option<Bytes>, StorageError> {
     match peeked {
-        Some(Ok((key, _))) => Ok(Some(key.slice(STATE_PREFIX..))),
+        Some(Ok(record)) => Ok(Some(record.key.slice(STATE_PREFIX..))),
         Some(Err(error)) => Err(error.clone()),
         None => Ok(None),
     }

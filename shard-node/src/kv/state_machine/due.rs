@@ -5,13 +5,12 @@
 //! entry share one version. Each log entry sweeps a bounded number of due records, the same number on every replica.
 //! Until it is swept, an expired value stays stored but invisible.
 
-use super::applied::size_of;
 use super::retry::Place;
-use super::value::{Content, ValueRecord};
+use super::value::{Content, Summary, ValueRecord};
 use super::{Moment, StateMachine, damaged};
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::{Buf, Bytes};
-use fulcrum_types::{DataSize, ReplicatedTime, Version};
+use fulcrum_types::{ReplicatedTime, Version};
 
 /// Sentinel due time for when no record is scheduled.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -54,43 +53,37 @@ impl StateMachine {
 
     fn handle_due(&mut self, store: &mut Store, moment: Moment, entry: DueEntry) -> Result<(), StorageError> {
         let (key, now) = (entry.own, moment.time);
-        let Some(record) = self.read_record(store, &key)? else {
-            return Ok(());
-        };
-        let version = record.version;
-        let replaced = size_of(&key, Some(&record));
-        match record.content {
-            // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
-            // absent key with that version both before and after the removal.
-            Content::Value { .. } if record.expired(now).is_none() => {}
-            Content::Value { expires_at_ms, .. } if !self.serves_keys([&key].into_iter()) => {
+        let found = self.read_summary(store, &key)?;
+        match found.expired(now) {
+            Some(_) if !self.serves_keys([&key].into_iter()) => {
                 if self.is_moving(&key) {
-                    let delay = (now.0 - expires_at_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
+                    let delay = (now.0 - found.due_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
                     let until = ReplicatedTime(now.0.saturating_add(delay));
                     self.schedule(store, until.0, &key);
                     self.note_postponed(store, until);
                 }
             }
-            Content::Value { .. } => {
+            // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
+            // absent key with that version both before and after the removal.
+            Some(version) => {
                 self.touch(store, &key, Some(version), moment.version);
-                self.bury(store, &key, replaced, version, now);
+                self.bury(store, &key, &found, version, now);
                 self.annotation.expired.push((key, version));
             }
-            Content::Tombstone { until_ms } if until_ms > now.0 => {}
-            Content::Tombstone { .. } => {
-                self.cache.forget(&key);
-                store.delete(Space::State, self.value_key(&key));
+            None if found.version.is_some() && found.length.is_none() && found.due_ms <= now.0 => {
+                self.delete_record(store, &key, &found);
             }
+            None => {}
         }
         Ok(())
     }
 
-    /// Replaces a record with a tombstone. `replaced` is the size of that record.
+    /// Replaces the record `replaced` with a tombstone.
     pub(super) fn bury(
         &mut self,
         store: &mut Store,
         key: &Bytes,
-        replaced: DataSize,
+        replaced: &Summary,
         version: Version,
         now: ReplicatedTime,
     ) {

@@ -54,19 +54,18 @@ pub use versions::VersionBases;
 use crate::bugs::Bugs;
 use crate::storage::{Generation, Reader, Space, StateKind, StorageError, Store, put_annotation, state_key};
 use annotation::EntryAnnotation;
-use applied::size_of;
 use bytes::Bytes;
 use fulcrum_common::key::Partitioning;
 use fulcrum_common::limits::{MAX_GROUP_TIME_SPREAD, MAX_TRANSACTION_AGE};
 use fulcrum_types::{
-    Condition, CutAnswer, DataSize, Entry, GroupId, Index, MoveState, Participant, Payload, RequestError,
-    TransactionAnswer, TransactionId, Version, Versioned, WriteOutcome,
+    Condition, CutAnswer, Entry, GroupId, Index, MoveState, Participant, Payload, ReplicatedTime, RequestError,
+    TransactionAnswer, TransactionId, WriteOutcome,
 };
 use moves::Ownership;
 use retry::{Place, RetryTable};
 use std::time::Duration;
 use transactions::{Moment, Table};
-use value::ValueRecord;
+use value::{Summary, ValueRecord};
 
 /// Maximum number of due records swept per applied entry. An entry with many writes raises the limit to two records per
 /// write. The sweep thus keeps up with the writes without delaying them noticeably.
@@ -174,7 +173,7 @@ pub enum ApplyOutcome {
 
 impl ApplyOutcome {
     /// Number of writes in the entry.
-    fn writes(&self) -> usize {
+    pub(in crate::kv) fn writes(&self) -> usize {
         match self {
             ApplyOutcome::Written(outcomes) => outcomes.len(),
             ApplyOutcome::Several(results) => results.iter().map(|result| result.as_ref().map_or(1, Vec::len)).sum(),
@@ -417,41 +416,76 @@ impl StateMachine {
         state_key(self.group, self.generation, StateKind::Value, key)
     }
 
-    fn read_record(&mut self, reader: &impl Reader, key: &Bytes) -> Result<Option<ValueRecord>, StorageError> {
-        let encoded = match self.cache.get(key, Bytes::copy_from_slice) {
-            Some(known) => Some(known).filter(|known| !known.is_empty()),
-            None => {
-                let found = reader.get(Space::State, &self.value_key(key))?;
-                self.cache.insert(key, found.as_deref().unwrap_or_default());
-                found
-            }
-        };
-        let record = encoded.map(ValueRecord::decode).transpose();
-        record.map_err(|e| damaged("value", e))
+    /// Reads a record of the kind `Value`.
+    fn read_stored(&mut self, store: &Store, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(known) = self.cache.get(key, Bytes::copy_from_slice) {
+            return Ok(Some(known).filter(|known| !known.is_empty()));
+        }
+        let found = store.get(Space::State, &self.value_key(key))?;
+        self.cache.insert(key, found.as_deref().unwrap_or_default());
+        Ok(found)
     }
 
-    /// Writes the record of a key. `replaced` is the size of its previous record.
-    fn write_record(&mut self, store: &mut Store, key: &Bytes, replaced: DataSize, record: &ValueRecord) {
-        self.applied.size.replace(replaced, size_of(key, Some(record)));
-        let encoded = record.encode();
-        if replaced.keys == 0 {
+    fn read_summary(&mut self, store: &Store, key: &[u8]) -> Result<Summary, StorageError> {
+        self.read_stored(store, key)?
+            .map_or_else(|| Ok(Summary::default()), Summary::decode)
+    }
+
+    fn read_record(&mut self, store: &Store, key: &[u8]) -> Result<Option<ValueRecord>, StorageError> {
+        let stored = self.read_stored(store, key)?;
+        stored.map(|stored| self.place().record(store, key, stored)).transpose()
+    }
+
+    /// Writes the record of a key, in place of the record `replaced`.
+    fn write_record(&mut self, store: &mut Store, key: &[u8], replaced: &Summary, record: &ValueRecord) {
+        let (summary, mut encoded) = (Summary::from(record.clone()), record.encode());
+        self.applied.size.replace(replaced.size(key), summary.size(key));
+        if replaced.length.is_none() {
             self.added += added_cost(key, &encoded);
+        }
+        if summary.is_large() {
+            let large = std::mem::replace(&mut encoded, summary.encode());
+            store.put(Space::State, self.place().key(StateKind::LargeValue, key), large);
+        } else if replaced.is_large() {
+            store.delete(Space::State, self.place().key(StateKind::LargeValue, key));
         }
         self.cache.update(key, &encoded);
         store.put(Space::State, self.value_key(key), encoded);
     }
-}
 
-/// Whether a condition holds. `current` is the value of the key. `changed` is the version of the key's last write or
-/// delete.
-fn holds(condition: &Condition, current: Option<&Versioned>, changed: Option<Version>) -> bool {
-    match condition {
-        Condition::None => true,
-        Condition::Absent => current.is_none(),
-        Condition::Exists => current.is_some(),
-        Condition::VersionIs(version) => current.is_some_and(|v| v.version == *version),
-        Condition::ValueIs(value) => current.is_some_and(|v| v.value == *value),
-        Condition::UnchangedSince(version) => changed.is_none_or(|changed| changed <= *version),
+    /// Deletes the record of a key without leaving a tombstone.
+    fn delete_record(&mut self, store: &mut Store, key: &[u8], deleted: &Summary) {
+        self.applied.size.replace(deleted.size(key), Default::default());
+        if deleted.is_large() {
+            store.delete(Space::State, self.place().key(StateKind::LargeValue, key));
+        }
+        self.cache.forget(key);
+        store.delete(Space::State, self.value_key(key));
+    }
+
+    /// Whether a condition holds for a key with the record `found`.
+    fn holds(
+        &mut self,
+        store: &Store,
+        key: &[u8],
+        found: &Summary,
+        condition: &Condition,
+        now: ReplicatedTime,
+    ) -> Result<bool, StorageError> {
+        let current = found.current(now);
+        Ok(match condition {
+            Condition::None => true,
+            Condition::Absent => current.is_none(),
+            Condition::Exists => current.is_some(),
+            Condition::VersionIs(version) => current == Some(*version),
+            // Compare the sizes first, so that an entry reads no more bytes than it has.
+            Condition::ValueIs(value) if found.length != Some(value.len()) => false,
+            Condition::ValueIs(value) => {
+                let found = self.read_record(store, key)?.and_then(|record| record.visible(now));
+                found.is_some_and(|found| found.value == *value)
+            }
+            Condition::UnchangedSince(version) => found.version.is_none_or(|changed| changed <= *version),
+        })
     }
 }
 

@@ -1,11 +1,10 @@
 //! Reads of the state at the applied position.
 
-use super::value::ValueRecord;
-use super::{StateMachine, damaged};
-use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key, state_range};
+use super::StateMachine;
+use super::value::Summary;
+use crate::storage::{Reader, SEEK_WORK, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::Bytes;
 use fulcrum_types::{ReplicatedTime, SlotSet, Versioned};
-use std::cell::Cell;
 use xxhash_rust::xxh3::Xxh3;
 
 /// After this many consecutive keys of other slots, a scan jumps past their partition. During a slot move, a group can
@@ -14,10 +13,6 @@ const SEEK_AFTER: usize = 32;
 
 /// Maximum work that one scan spends on records that it does not return. A small record counts 1.
 const SKIPPED_MAX: usize = 2_048;
-/// Reading this many bytes is as much work as reading a small record.
-const BYTES_PER_RECORD: usize = 1_024;
-/// A seek is as much work as reading this many records.
-const SEEK_RECORDS: usize = 32;
 
 /// The result of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,8 +21,6 @@ pub struct Rows {
     pub rows: Vec<(Bytes, Versioned)>,
     /// The first key that the scan did not cover. `None` if it reached the end of the range.
     pub next: Option<Bytes>,
-    /// The work of the scan. A small record counts 1.
-    pub work: usize,
 }
 
 impl StateMachine {
@@ -70,47 +63,40 @@ impl StateMachine {
         } else {
             state_key(self.group, self.generation, StateKind::Value, end)
         };
-        let (at, skipped) = (self.time(), Cell::new(0));
-        let skip = |work: usize| skipped.set(skipped.get() + work);
+        let at = self.time();
         // Replicated time never goes back, so an expired value stays hidden.
-        let is_hidden = |value: &Bytes| {
-            let is_hidden = ValueRecord::decode(value.clone()).is_ok_and(|record| record.visible(at).is_none());
-            skip(usize::from(is_hidden) * value.len() / BYTES_PER_RECORD);
-            is_hidden
-        };
-        let (mut found, mut bytes, mut foreign) = (Rows::default(), 0, 0);
+        let is_hidden = |stored: &Bytes| Summary::decode(stored.clone()).is_ok_and(|found| found.current(at).is_none());
+        let (mut found, mut bytes, mut skipped, mut foreign) = (Rows::default(), 0, 0, 0);
         let mut records = store.visible(&from, &to, is_hidden);
-        while let Some(record) = records.next() {
-            let (key, value) = record?;
-            let key = key.slice(first.len()..);
-            match value {
-                None => skip(1),
-                Some(value) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
-                    skip(1 + value.len() / BYTES_PER_RECORD);
+        while let Some(record) = records.next().transpose()? {
+            let key = record.key.slice(first.len()..);
+            skipped += record.wasted();
+            match &record.value {
+                None => {}
+                Some(_) if slots.is_some_and(|slots| !slots.contains(self.slot_of(&key))) => {
+                    skipped += record.work() - record.wasted();
                     foreign += 1;
                     if let Some(next) = (foreign >= SEEK_AFTER).then(|| self.after_partition(&key)).flatten() {
-                        skip(SEEK_RECORDS);
+                        skipped += SEEK_WORK;
                         (records, foreign) = (store.visible(&next, &to, is_hidden), 0);
                     }
                 }
-                Some(value) => {
-                    let record = ValueRecord::decode(value).map_err(|e| damaged("value", e))?;
-                    let Some(row) = record.visible(at) else { continue };
-                    (bytes, foreign) = (bytes + key.len() + row.value.len(), 0);
+                Some(stored) => {
+                    let length = Summary::decode(stored.clone())?.length.unwrap_or(0);
+                    (bytes, foreign) = (bytes + key.len() + length, 0);
                     if found.rows.len() == limit || (bytes > max_bytes && !found.rows.is_empty()) {
                         found.next = Some(key);
                         break;
                     }
-                    found.rows.push((key, row));
-                    continue;
+                    let row = self.place().record(store, &key, stored.clone())?.visible(at);
+                    found.rows.extend(row.map(|row| (key.clone(), row)));
                 }
             }
-            if skipped.get() >= SKIPPED_MAX {
+            if skipped >= SKIPPED_MAX {
                 found.next = Some([&key, &[0][..]].concat().into());
                 break;
             }
         }
-        found.work = SEEK_RECORDS + skipped.get() + found.rows.len() + bytes / BYTES_PER_RECORD;
         Ok(found)
     }
 

@@ -3,6 +3,7 @@
 mod changes;
 mod coalesced;
 mod increments;
+mod large_values;
 mod moves;
 mod retries;
 mod transactions;
@@ -12,8 +13,8 @@ use crate::storage::testing::Random;
 use crate::storage::{GroupStore, MemoryDisk, Store};
 use bytes::Bytes;
 use fulcrum_types::{
-    ClientId, Epoch, IdempotencyKey, LogPosition, Mutation, RecordedOutcome, ReplicatedTime, Sequence, Slot, WriteOp,
-    WriteRequest,
+    ClientId, DataSize, Epoch, IdempotencyKey, LogPosition, Mutation, RecordedOutcome, Sequence, Slot, Version,
+    WriteOp, WriteRequest,
 };
 use std::sync::Arc;
 
@@ -46,7 +47,14 @@ impl Bench {
             payload,
         };
         let outcome = self.machine.apply(&mut self.store, &entry);
-        let counted = applied::count(&self.store, GROUP, self.machine.generation).unwrap();
+        let (start, end) = crate::storage::state_range(GROUP, self.machine.generation, StateKind::Value);
+        let (mut counted, mut large) = (DataSize::default(), 0);
+        for (key, stored) in self.store.range(Space::State, &start, &end).map(Result::unwrap) {
+            let summary = Summary::decode(stored).unwrap();
+            counted = counted + summary.size(&key[start.len()..]);
+            large += usize::from(summary.is_large());
+        }
+        assert_eq!(self.count(StateKind::LargeValue), large, "after {entry:?}");
         assert_eq!(self.machine.applied().size, counted, "wrong data size after {entry:?}");
         outcome
     }
@@ -70,22 +78,6 @@ impl Bench {
         let (start, end) = crate::storage::state_range(GROUP, self.machine.generation, kind);
         self.store.range(Space::State, &start, &end).count()
     }
-}
-
-#[test]
-fn the_size_of_an_old_state_is_computed_when_it_is_opened() {
-    let mut bench = Bench::new(Limits::default());
-    bench.write(10, None, put("ab", "cde"));
-    bench.write(11, None, put("f", "g"));
-    bench.write(12, None, delete("f"));
-    let size = DataSize { keys: 1, bytes: 5 };
-    assert_eq!(bench.machine.applied().size, size);
-    let generation = bench.machine.generation;
-    let key = state_key(GROUP, generation, StateKind::Applied, &[]);
-    // The record format of older releases: epoch, index and time, but no data size.
-    bench.store.put(Space::State, key, Bytes::from_static(&[1, 3, 12]));
-    let applied = Applied::read(&bench.store, GROUP, generation).unwrap();
-    assert_eq!((applied, applied.size), (bench.machine.applied(), size));
 }
 
 fn put(key: &'static str, value: &'static str) -> WriteOp {
@@ -348,10 +340,12 @@ fn a_scan_passes_deleted_and_expired_keys_in_short_steps_and_only_once() {
     bench.write(10, None, put("last", "v"));
     let first_row = |bench: &Bench| {
         let (mut start, mut work) = (Bytes::new(), 0);
+        bench.store.take_work();
         loop {
             let page = bench.machine.scan(&bench.store, &start, b"", 1, 1000, None).unwrap();
-            assert!(page.work < 2_500, "one page took {}", page.work);
-            work += page.work;
+            let took = bench.store.take_work();
+            assert!(took < 2_500, "one page took {took}");
+            work += took;
             match page.rows.first() {
                 Some((key, _)) => return (key.clone(), work),
                 None => start = page.next.unwrap(),

@@ -1,13 +1,23 @@
 //! The record of a key: a value, or a tombstone. The tombstone preserves the version of a deleted key, so that versions
 //! never repeat.
+//!
+//! A large value has a record of its own, and the key's record holds its [`Summary`]. Writes, expiries and walks over the
+//! keys need only summaries. Otherwise one batch of 1,024 deletes would read up to 1 GiB in one step.
 
+use super::damaged;
+use super::retry::Place;
+use crate::storage::{Reader, Space, StateKind, StorageError};
 use bytes::{BufMut, Bytes, BytesMut};
-use fulcrum_common::record::{Decoder, Malformed, put_varint};
-use fulcrum_types::{ReplicatedTime, Version, Versioned};
+use fulcrum_common::record::{Decoder, Malformed, decode_with, encode_with, put_varint};
+use fulcrum_types::{DataSize, ReplicatedTime, Version, Versioned};
 
 const VALUE: u8 = 1;
 const EXPIRING: u8 = 2;
 const TOMBSTONE: u8 = 3;
+const LARGE: u8 = 4;
+
+/// A value of at least this size is large. All replicas must use the same number.
+pub(super) const LARGE_VALUE_BYTES: usize = 16 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ValueRecord {
@@ -33,14 +43,6 @@ impl ValueRecord {
                 version: self.version,
                 expires_at_ms,
             }),
-            _ => None,
-        }
-    }
-
-    /// Returns the version of the value if it has expired by `at`.
-    pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
-        match self.content {
-            Content::Value { expires_at_ms, .. } if expires_at_ms != 0 && expires_at_ms <= at.0 => Some(self.version),
             _ => None,
         }
     }
@@ -90,5 +92,102 @@ impl ValueRecord {
         };
         decoder.finish()?;
         Ok(ValueRecord { version, content })
+    }
+}
+
+/// The record of a key without its large value. The default stands for a key without a record.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    /// Version of the last write.
+    pub(super) version: Option<Version>,
+    /// Size of the value, even if it has expired. `None` for a tombstone.
+    pub(super) length: Option<usize>,
+    /// When the value expires (0 means never), or until when the group keeps the tombstone.
+    pub(super) due_ms: u64,
+    /// The value, unless it is large.
+    pub(super) small_value: Option<Bytes>,
+}
+
+impl From<ValueRecord> for Summary {
+    fn from(record: ValueRecord) -> Self {
+        let (value, due_ms) = match record.content {
+            Content::Value { value, expires_at_ms } => (Some(value), expires_at_ms),
+            Content::Tombstone { until_ms } => (None, until_ms),
+        };
+        Self {
+            version: Some(record.version),
+            length: value.as_ref().map(Bytes::len),
+            due_ms,
+            small_value: value.filter(|value| value.len() < LARGE_VALUE_BYTES),
+        }
+    }
+}
+
+impl Summary {
+    /// Decodes a record of the kind `Value`.
+    pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
+        let large = |decoder: &mut Decoder| {
+            Ok(Self {
+                version: Some(Version(decoder.varint()?)),
+                length: Some(decoder.varint()? as usize),
+                due_ms: decoder.varint()?,
+                small_value: None,
+            })
+        };
+        let summary = match stored.first() {
+            Some(&LARGE) => decode_with(stored.slice(1..), large),
+            _ => ValueRecord::decode(stored).map(Self::from),
+        };
+        summary.map_err(|e| damaged("value", e))
+    }
+
+    /// Encodes the summary of a large value.
+    pub(super) fn encode(&self) -> Bytes {
+        encode_with(|buffer| {
+            buffer.put_u8(LARGE);
+            put_varint(buffer, self.version.unwrap_or_default().0);
+            put_varint(buffer, self.length.unwrap_or(0) as u64);
+            put_varint(buffer, self.due_ms);
+        })
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.length.is_some() && self.small_value.is_none()
+    }
+
+    /// Returns the version of the value, unless the key is deleted or the value has expired by `at`.
+    pub(super) fn current(&self, at: ReplicatedTime) -> Option<Version> {
+        self.length.and(self.version).filter(|_| self.expired(at).is_none())
+    }
+
+    /// Returns the version of the value if it has expired by `at`.
+    pub(super) fn expired(&self, at: ReplicatedTime) -> Option<Version> {
+        self.length
+            .and(self.version)
+            .filter(|_| (1..=at.0).contains(&self.due_ms))
+    }
+
+    /// Returns the contribution of the record to the data size. A tombstone adds nothing.
+    pub(super) fn size(&self, key: &[u8]) -> DataSize {
+        self.length.map_or_else(DataSize::default, |length| DataSize {
+            keys: 1,
+            bytes: (key.len() + length) as u64,
+        })
+    }
+}
+
+impl Place {
+    /// Turns a record of the kind `Value` into an encoded [`ValueRecord`]. Reads the value if it is large.
+    pub(super) fn load(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<Bytes, StorageError> {
+        if stored.first() != Some(&LARGE) {
+            return Ok(stored);
+        }
+        let large = reader.get(Space::State, &self.key(StateKind::LargeValue, key))?;
+        large.ok_or_else(|| damaged("large value", "the record is missing"))
+    }
+
+    /// Like [`Place::load`], and decodes the record.
+    pub(super) fn record(self, reader: &impl Reader, key: &[u8], stored: Bytes) -> Result<ValueRecord, StorageError> {
+        ValueRecord::decode(self.load(reader, key, stored)?).map_err(|e| damaged("value", e))
     }
 }

@@ -1,12 +1,11 @@
 //! Applies the write requests of clients, each at most once.
 
-use super::applied::size_of;
 use super::retry::{Recorded, Seen};
-use super::value::{Content, ValueRecord};
-use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine, holds};
+use super::value::{Content, Summary, ValueRecord};
+use super::{ApplyOutcome, ApplyRejection, Moment, StateMachine};
 use crate::storage::{StorageError, Store};
 use fulcrum_common::key::slot_of;
-use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, Versioned, WriteOp, WriteOutcome};
+use fulcrum_types::{IdempotencyKey, Mutation, RecordedOutcome, Slot, WriteOp, WriteOutcome};
 use std::collections::{BTreeMap, VecDeque};
 
 impl StateMachine {
@@ -112,36 +111,31 @@ impl StateMachine {
         {
             self.ownership.stage(store, self.place());
         }
-        let found = self.read_record(store, &op.key)?;
-        let replaced = size_of(&op.key, found.as_ref());
-        let expired = found.as_ref().and_then(|record| record.expired(now));
-        let changed = found.as_ref().map(|record| record.version);
-        let current = found.and_then(|record| record.visible(now));
-        if !holds(&op.condition, current.as_ref(), changed) {
+        let found = self.read_summary(store, &op.key)?;
+        let current = found.current(now);
+        if !self.holds(store, &op.key, &found, &op.condition, now)? {
             self.annotation.unchanged.push(number);
-            return Ok(WriteOutcome::ConditionFailed {
-                current: current.map(|v| v.version),
-            });
+            return Ok(WriteOutcome::ConditionFailed { current });
         }
-        let (content, outcome) = effect_of(&op.mutation, current.as_ref(), moment);
+        let (content, outcome) = effect_of(&op.mutation, current.and(Some(&found)), moment);
         let Some(content) = content else {
             self.annotation.unchanged.push(number);
             return Ok(outcome);
         };
-        if let Some(version) = expired {
+        if let Some(version) = found.expired(now) {
             // The expired value was not removed yet, and this write replaces it. Record the expiry for watches.
             self.annotation.upon_expired.push((number, version));
         }
         if current.is_none() && op.mutation == Mutation::Delete {
             self.annotation.unchanged.push(number);
         }
-        self.touch(store, &op.key, changed, version);
+        self.touch(store, &op.key, found.version, version);
         let Content::Value { expires_at_ms, .. } = content else {
-            self.bury(store, &op.key, replaced, version, now);
+            self.bury(store, &op.key, &found, version, now);
             return Ok(outcome);
         };
         let record = ValueRecord { version, content };
-        self.write_record(store, &op.key, replaced, &record);
+        self.write_record(store, &op.key, &found, &record);
         if expires_at_ms != 0 {
             self.schedule(store, expires_at_ms, &op.key);
         }
@@ -175,7 +169,7 @@ impl StateMachine {
 
 /// Returns the new content of a key that has the value `current`, and the outcome of the write. The content is `None`
 /// if the key does not change. An increment keeps the expiry time of the value.
-fn effect_of(mutation: &Mutation, current: Option<&Versioned>, moment: Moment) -> (Option<Content>, WriteOutcome) {
+fn effect_of(mutation: &Mutation, current: Option<&Summary>, moment: Moment) -> (Option<Content>, WriteOutcome) {
     let version = moment.version;
     let Mutation::Increment { by } = *mutation else {
         let content = mutation
@@ -187,11 +181,13 @@ fn effect_of(mutation: &Mutation, current: Option<&Versioned>, moment: Moment) -
         let existed = current.is_some();
         return (Some(content), WriteOutcome::Applied { version, existed });
     };
-    match Mutation::add_to_counter(current.map(|current| &current.value[..]), by) {
+    // A large value is not a counter, like an empty one.
+    let counter = current.map(|current| current.small_value.as_deref().unwrap_or_default());
+    match Mutation::add_to_counter(counter, by) {
         Ok(value) => {
             let content = Content::Value {
                 value: value.to_string().into(),
-                expires_at_ms: current.map_or(0, |current| current.expires_at_ms),
+                expires_at_ms: current.map_or(0, |current| current.due_ms),
             };
             (Some(content), WriteOutcome::Incremented { version, value })
         }

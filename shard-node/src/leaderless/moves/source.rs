@@ -5,6 +5,7 @@ use super::page::{Budget, position, put_mark, put_object, slot_of, split_positio
 use super::{Attempt, Outcome, Task, done, is_over};
 use crate::log::ReplicaFault;
 use crate::node::NodeContext;
+use crate::storage::{BYTES_PER_WORK, Record};
 use bytes::{Bytes, BytesMut};
 use fulcrum_replication::leaderless::{Request, Table};
 use fulcrum_types::{
@@ -178,9 +179,16 @@ impl LeaderlessService {
         selection: &mut Selection,
     ) -> Result<Option<Bytes>, ReplicaFault> {
         for record in self.records.range(&node.io.store, table, start, &[]) {
-            let (key, record) = record?;
+            let Record {
+                key,
+                value: record,
+                overhead,
+            } = record?;
             if budget.is_used_up() {
                 return Ok(Some(key));
+            }
+            if overhead > 0 {
+                budget.skip(overhead * BYTES_PER_WORK);
             }
             let Some(record) = record else {
                 budget.skip(key.len());

@@ -257,3 +257,21 @@ fn reads_that_become_due_together_are_spread_over_iterations() {
     }
     assert_eq!(answered, [5; 6]);
 }
+
+#[test]
+fn a_large_commit_is_applied_in_several_iterations_and_reads_wait_for_it() {
+    const ENTRIES: u64 = 20_000;
+    let mut bench = bench(Mode::Sync);
+    bench.script(answering(|_, _| Permitted::Permit(permit(ENTRIES + 1, None))));
+    bench.ask(1, 1, get("a", Level::Linearizable, vec![]));
+    let mut writes = vec![put("a", "2"); ENTRIES as usize - 1];
+    writes.push(put("a", "last"));
+    let through = Index(ENTRIES + 1);
+    bench.begin_effects(2, vec![append(2, 1, 2, &writes), Effect::Commit { through }]);
+    let mut iterations = 1;
+    while bench.node.end_iteration(at(2), &mut bench.out) {
+        iterations += 1;
+    }
+    assert!((5..20).contains(&iterations), "{iterations} iterations");
+    assert_eq!(value(bench.replies()[0].1.as_ref().unwrap()), Some(b"last".to_vec()));
+}

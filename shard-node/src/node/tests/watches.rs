@@ -235,3 +235,17 @@ fn a_poll_wakes_at_a_release_and_fails_where_slots_change_without_one() {
     move_step(&mut bench, 5, MoveStep::End { owned });
     assert_eq!(bench.replies().remove(0).1.unwrap_err().code(), "COMPACTED");
 }
+
+#[test]
+fn polls_whose_wait_ends_together_are_spread_over_iterations() {
+    let mut bench = applied(2_000);
+    for id in 1..=200 {
+        bench.ask(1, id, step(behind(0), Selection::Prefix("zzz".into()), 10_000, 100));
+    }
+    bench.handle(200, Event::Tick { disk_healthy: true });
+    bench.iterate(200);
+    let first = reported(&mut bench).len();
+    assert!((1..100).contains(&first), "one iteration answered {first} polls");
+    iterations(&mut bench, 200);
+    assert_eq!(first + reported(&mut bench).len(), 200);
+}

@@ -3,7 +3,8 @@
 use super::mirror::open_with;
 use crate::storage::testing::Random;
 use crate::storage::{
-    Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, Space, StateKind, Store, state_key, state_range,
+    Durability, Generation, GroupStore, Kept, MemoryDisk, Reader, SnapshotSource, Space, StateKind, Store, state_key,
+    state_range,
 };
 use bytes::Bytes;
 use fulcrum_types::GroupId;
@@ -28,8 +29,8 @@ fn walk(reader: &impl Reader, from: u32) -> (Vec<Bytes>, usize) {
         .records(Space::State, &key(from), &end)
         .map(Result::unwrap)
         .collect();
-    let live = records.iter().filter(|(_, value)| value.is_some());
-    (live.map(|(key, _)| key.clone()).collect(), records.len())
+    let live = records.iter().filter(|record| record.value.is_some());
+    (live.map(|record| record.key.clone()).collect(), records.len())
 }
 
 #[test]
@@ -88,4 +89,31 @@ fn a_removal_reads_each_record_once_and_few_per_step() {
         assert!(steps <= KEYS / 200, "the removal reads records again");
     }
     assert_eq!((steps, walk(&store, 0).0), (KEYS / 200, Vec::new()));
+}
+
+#[test]
+fn steps_count_the_large_values_that_deletes_hide() {
+    const LARGE: u32 = 40;
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Store::new(Box::new(open_with(directory.path(), 1 << 30).unwrap().0));
+    let check = |store: &Store| {
+        let mut snapshot = SnapshotSource::new(store, GROUP, Generation(0)).unwrap();
+        let parts = std::iter::from_fn(|| snapshot.next_part().unwrap()).count();
+        assert_eq!(parts, 3, "a part reads about 8 MiB");
+        assert_eq!([(); 2].map(|()| walk(store, 0).1), [LARGE as usize, 1]);
+    };
+    let mut store = open();
+    (0..LARGE).for_each(|number| store.put(Space::State, key(number), vec![1; 1 << 19].into()));
+    store.close().unwrap();
+    let mut store = open();
+    (0..LARGE).for_each(|number| store.delete(Space::State, key(number)));
+    check(&store);
+    store.close().unwrap();
+    // The tombstones are now in a table of their own. Two tables start no merge.
+    let mut store = open();
+    check(&store);
+    (0..LARGE).for_each(|number| store.put(Space::State, key(number), "small".into()));
+    let mut cursor = Default::default();
+    assert!(!GroupStore::remove(&mut store, GROUP, &mut cursor, 1_000, Kept::Nothing).unwrap());
+    assert_eq!(walk(&store, 0).0.len(), LARGE as usize - 2);
 }

@@ -82,7 +82,7 @@ fn same_range<'a>(
             assert_eq!(record, memory.next());
             record
         });
-    Box::new(compared.map(|record| record.map(|(key, value)| (key, Some(value)))))
+    Box::new(compared.map(|record| record.map(|(key, value)| crate::storage::Record::new(key, Some(value)))))
 }
 
 impl Reader for Mirror {

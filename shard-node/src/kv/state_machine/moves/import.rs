@@ -5,12 +5,11 @@
 
 use super::ownership::Task;
 use crate::bugs::Bug;
-use crate::kv::state_machine::applied::size_of;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::Marker;
-use crate::kv::state_machine::value::{Content, ValueRecord};
+use crate::kv::state_machine::value::{Content, Summary, ValueRecord};
 use crate::kv::state_machine::{Moment, StateMachine, damaged};
-use crate::storage::{Space, StorageError, Store};
+use crate::storage::{StorageError, Store};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_common::record::slot_move::put_optional_bytes;
 use fulcrum_common::record::{Decoder, Malformed, get_option, put_bytes};
@@ -71,18 +70,6 @@ pub(in crate::kv) fn check_records(page: &MovePage) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Adds `shift_ms` to the expiry time of an encoded value or tombstone.
-fn shifted(encoded: Bytes, shift_ms: i64) -> Result<Bytes, Malformed> {
-    let mut record = ValueRecord::decode(encoded.clone())?;
-    match &mut record.content {
-        Content::Value { expires_at_ms: ms, .. } | Content::Tombstone { until_ms: ms } if *ms != 0 && shift_ms != 0 => {
-            *ms = ms.saturating_add_signed(shift_ms).max(1);
-            Ok(record.encode())
-        }
-        _ => Ok(encoded),
-    }
-}
-
 impl StateMachine {
     /// Stores a page unless it is out of order. Returns whether it was stored.
     pub(super) fn import(
@@ -117,9 +104,17 @@ impl StateMachine {
                 // A late duplicate of a page must not overwrite a key that this group has adopted meanwhile.
                 MovedRecord::Key(key, _) if !moving.contains(self.slot_of(&key)) => {}
                 MovedRecord::Key(key, record) => {
-                    let record = record.map(|record| shifted(record, page.shift_ms)).transpose();
+                    let record = record.map(ValueRecord::decode).transpose();
                     let record = record.map_err(|e| damaged("imported page", e))?;
-                    self.import_key(store, moment, &key, record, copy_start.is_some())?;
+                    let replaced = match copy_start {
+                        // The group has no record of a key that the copy brings.
+                        Some(_) => Summary::default(),
+                        None => self.read_summary(store, &key)?,
+                    };
+                    match record {
+                        Some(record) => self.import_key(store, moment, &key, &replaced, record, page.shift_ms),
+                        None => self.delete_record(store, &key, &replaced),
+                    }
                 }
                 MovedRecord::Client(client) => self.import_client(store, moment.time, client, &moving)?,
                 MovedRecord::Marker(marker) => self.import_marker(store, moment, marker)?,
@@ -128,39 +123,31 @@ impl StateMachine {
         Ok(true)
     }
 
-    /// Replaces the record of a key. If `is_new` is set, the group is known to have no record of it.
+    /// Replaces the record of a key. Adds `shift_ms` to the time at which the new record is due.
     fn import_key(
         &mut self,
         store: &mut Store,
         moment: Moment,
         key: &Bytes,
-        encoded: Option<Bytes>,
-        is_new: bool,
-    ) -> Result<(), StorageError> {
-        let found = if is_new { None } else { self.read_record(store, key)? };
-        let record = encoded.clone().map(ValueRecord::decode).transpose();
-        let record = record.map_err(|e| damaged("imported page", e))?;
-        self.applied
-            .size
-            .replace(size_of(key, found.as_ref()), size_of(key, record.as_ref()));
-        self.cache.forget(key);
-        let (Some(encoded), Some(ValueRecord { version, content })) = (encoded, record) else {
-            store.delete(Space::State, self.value_key(key));
-            return Ok(());
+        replaced: &Summary,
+        mut record: ValueRecord,
+        shift_ms: i64,
+    ) {
+        let (due_ms, earliest) = match &mut record.content {
+            Content::Value { expires_at_ms, .. } => (expires_at_ms, 0),
+            // This group's time can be ahead of the source's, so the retention starts again.
+            Content::Tombstone { until_ms } => (until_ms, moment.time.0.saturating_add(self.limits.tombstone_ms())),
         };
-        let (encoded, due_ms) = match content {
-            Content::Value { expires_at_ms, .. } => (encoded, expires_at_ms),
-            Content::Tombstone { until_ms } => {
-                // This group's time can be ahead of the source's, so the retention starts again.
-                let until_ms = until_ms.max(moment.time.0.saturating_add(self.limits.tombstone_ms()));
-                let content = Content::Tombstone { until_ms };
-                (ValueRecord { version, content }.encode(), until_ms)
-            }
-        };
-        store.put(Space::State, self.value_key(key), encoded);
-        if due_ms != 0 {
-            self.schedule(store, due_ms, key);
+        if *due_ms != 0 {
+            *due_ms = due_ms.saturating_add_signed(shift_ms).max(1);
         }
-        Ok(())
+        *due_ms = earliest.max(*due_ms);
+        if *due_ms != 0 {
+            self.schedule(store, *due_ms, key);
+        }
+        // Only the keys that clients add can outrun a move.
+        let added = self.added;
+        self.write_record(store, key, replaced, &record);
+        self.added = added;
     }
 }

@@ -11,9 +11,11 @@ use super::{TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
 use crate::bugs::Bug;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::id_from_key;
-use crate::kv::state_machine::value::ValueRecord;
+use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{StateMachine, damaged};
-use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
+use crate::storage::{
+    BYTES_PER_WORK, Reader, Record, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range,
+};
 use bytes::{Bytes, BytesMut};
 use fulcrum_common::record::{Decoder, Malformed, decode_with};
 use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
@@ -138,23 +140,27 @@ impl StateMachine {
     ) -> Section {
         let begun = self.ownership.bases.version_at(begun);
         let is_new = |key: &[u8], value: &Bytes| -> Result<bool, StorageError> {
-            let record = ValueRecord::decode(value.clone()).map_err(|e| damaged("value", e))?;
-            Ok(record.version > begun && self.is_created(store, key, record.version)?)
+            let version = Summary::decode(value.clone())?.version.unwrap_or_default();
+            Ok(version > begun && self.is_created(store, key, version)?)
         };
         let (_, end) = state_range(self.group, self.generation, StateKind::Value);
         for record in store.records(Space::State, &self.value_key(start), &end) {
-            let (key, value) = record?;
+            let Record { key, value, overhead } = record?;
             let key = key.slice(STATE_PREFIX..);
             if page.is_full() {
                 return Ok(ControlFlow::Break(key));
             }
+            page.overhead += overhead * BYTES_PER_WORK / 8;
             let Some(value) = value else {
                 page.overhead += skip_cost(&key, &[]);
                 continue;
             };
             page.examined += 1;
             match moving.contains(self.slot_of(&key)) && !is_new(&key, &value)? {
-                true => page.push(&MovedRecord::Key(key, Some(value))),
+                true => {
+                    let value = self.place().load(store, &key, value)?;
+                    page.push(&MovedRecord::Key(key, Some(value)));
+                }
                 false => page.overhead += skip_cost(&key, &value),
             }
         }
@@ -185,6 +191,7 @@ impl StateMachine {
                     .get(TOUCHED_PREFIX..)
                     .ok_or_else(|| damaged("touched keys", "a key is too short"))?;
                 let value = store.get(Space::State, &self.value_key(key))?;
+                let value = value.map(|stored| self.place().load(store, key, stored)).transpose()?;
                 page.push(&MovedRecord::Key(own.slice_ref(key), value));
             }
         }
@@ -235,7 +242,7 @@ impl StateMachine {
                 .map(MovedRecord::Marker))
         };
         for record in store.records(Space::State, &first, &end) {
-            let (key, value) = record?;
+            let Record { key, value, .. } = record?;
             let own = key.slice(STATE_PREFIX..);
             if page.is_full() {
                 return Ok(ControlFlow::Break(own));

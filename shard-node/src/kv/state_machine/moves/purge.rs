@@ -4,12 +4,10 @@
 use super::listed::LIST_BUDGET_MIN;
 use super::ownership::{PurgeCursor, Task};
 use super::skip_cost;
-use crate::kv::state_machine::applied::size_of;
-use crate::kv::state_machine::value::ValueRecord;
-use crate::kv::state_machine::{StateMachine, damaged};
+use crate::kv::state_machine::StateMachine;
+use crate::kv::state_machine::value::Summary;
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
 use bytes::Bytes;
-use fulcrum_types::DataSize;
 
 /// Estimated work to delete a record, in the unit of `MovePage::cost`.
 const DELETE_COST: usize = 64;
@@ -41,10 +39,10 @@ impl StateMachine {
             }
         }
         for (key, value) in doomed {
-            if in_values {
-                self.uncount(&key[STATE_PREFIX..], value)?;
+            match in_values {
+                true => self.delete_record(store, &key[STATE_PREFIX..], &Summary::decode(value)?),
+                false => store.delete(Space::State, key),
             }
-            store.delete(Space::State, Bytes::copy_from_slice(&key));
         }
         self.ownership.task = match next {
             Some(key) => Task::Purge(PurgeCursor { in_values, key }),
@@ -54,16 +52,6 @@ impl StateMachine {
                 key: Bytes::new(),
             }),
         };
-        Ok(())
-    }
-
-    /// Removes a record from the data size and the cache.
-    fn uncount(&mut self, key: &[u8], encoded: Bytes) -> Result<(), StorageError> {
-        let record = ValueRecord::decode(encoded).map_err(|e| damaged("value", e))?;
-        self.applied
-            .size
-            .replace(size_of(key, Some(&record)), DataSize::default());
-        self.cache.forget(key);
         Ok(())
     }
 }

@@ -67,7 +67,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
+    pub(super) fn key(self, kind: StateKind, own: &[u8]) -> Bytes {
         state_key(self.group, self.generation, kind, own)
     }
 

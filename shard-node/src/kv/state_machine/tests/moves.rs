@@ -234,6 +234,23 @@ fn values_and_tombstones_move_with_their_versions_and_the_source_deletes_them() 
 }
 
 #[test]
+fn large_values_move_in_the_copy_and_in_the_changes() {
+    let (mut source, large) = (Bench::new(Limits::default()), super::large_values::large);
+    let put_large = |key: &'static str, byte| WriteOp::new(key, Mutation::put(large(byte)));
+    for key in ["a", "b", "x", "{a}1"] {
+        source.write(NOW, None, put_large(key, 1));
+    }
+    let mut run = Move::begin(source);
+    run.source.write(NOW, None, put_large("a", 2));
+    run.source.write(NOW, None, delete("b"));
+    run.switch();
+    let values = ["a", "b", "{a}1"].map(|key| run.destination.get(key).map(|(value, _)| value));
+    assert!(values == [Some(large(2)), None, Some(large(1))]);
+    run.source.end_and_purge(SlotSet::ALL - moving());
+    assert_eq!(run.source.count(StateKind::LargeValue), 1);
+}
+
+#[test]
 fn a_page_that_is_older_than_an_imported_one_is_refused() {
     let mut run = Move::begin(Bench::new(Limits::default()));
     run.source.write(NOW, None, put("a", "1"));

@@ -6,13 +6,14 @@ use super::codec::{ID_BYTES, id_from_key, id_key};
 use super::record::Prepared;
 use crate::bugs::Bug;
 use crate::kv::state_machine::annotation::Became;
-use crate::kv::state_machine::applied::size_of;
 use crate::kv::state_machine::value::{Content, ValueRecord};
 use crate::kv::state_machine::{StateMachine, damaged};
 use crate::storage::{Reader, Space, StateKind, StorageError, Store, state_key};
 use bytes::{BufMut, Bytes, BytesMut};
 use fulcrum_common::record::Decoder;
-use fulcrum_types::{Fingerprint, KeyWrite, Observed, Participant, ReplicatedTime, TransactionId, Version, Versioned};
+use fulcrum_types::{
+    Fingerprint, KeyWrite, Observed, Participant, ReadCheck, ReplicatedTime, TransactionId, Version, Versioned,
+};
 
 /// An intent that a read has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,11 +97,9 @@ impl StateMachine {
         record: ValueRecord,
         now: ReplicatedTime,
     ) -> Result<(), StorageError> {
-        let found = self.read_record(store, key)?;
-        let replaced = size_of(key, found.as_ref());
-        let upon_expired = found.as_ref().and_then(|record| record.expired(now));
-        self.touch(store, key, found.as_ref().map(|found| found.version), record.version);
-        let existed = found.is_some_and(|record| record.visible(now).is_some());
+        let replaced = &self.read_summary(store, key)?;
+        let (upon_expired, existed) = (replaced.expired(now), replaced.current(now).is_some());
+        self.touch(store, key, replaced.version, record.version);
         match &record.content {
             Content::Value { expires_at_ms, .. } => {
                 self.write_record(store, key, replaced, &record);
@@ -166,9 +165,15 @@ impl StateMachine {
         let at = self.time();
         Ok(observed(self.read_record(store, key)?, at))
     }
+
+    /// Whether a key is still as a transaction has read it.
+    pub fn is_unchanged(&mut self, store: &Store, read: &ReadCheck, at: ReplicatedTime) -> Result<bool, StorageError> {
+        let found = self.read_summary(store, &read.key)?;
+        Ok((found.version.unwrap_or_default(), found.current(at).is_some()) == (read.version, read.exists))
+    }
 }
 
-pub(super) fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
+fn observed(record: Option<ValueRecord>, at: ReplicatedTime) -> Observed {
     let version = record.as_ref().map(|record| record.version).unwrap_or_default();
     let value: Option<Versioned> = record.and_then(|record| record.visible(at));
     Observed { version, value }

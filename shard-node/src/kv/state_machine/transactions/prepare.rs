@@ -9,7 +9,7 @@ use super::record::{Committed, Prepared, TransactionRecord};
 use super::table::TransactionEvent;
 use super::{Age, Moment, decided, vote};
 use crate::bugs::Bug;
-use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine, holds};
+use crate::kv::state_machine::{ApplyOutcome, ApplyRejection, StateMachine};
 use crate::storage::{StorageError, Store};
 use bytes::Bytes;
 use fulcrum_common::record::command::writes_of;
@@ -298,20 +298,17 @@ impl StateMachine {
     fn objection(&mut self, store: &Store, moment: Moment, part: &Part) -> Result<Option<AbortCause>, StorageError> {
         let group = self.group;
         for (read, check) in (0..).zip(&part.reads) {
-            let found = super::intents::observed(self.read_record(store, &check.key)?, moment.time);
-            if (found.version, found.value.is_some()) != (check.version, check.exists) {
+            if !self.is_unchanged(store, check, moment.time)? {
                 return Ok(Some(AbortCause::ReadInvalidated { group, read }));
             }
         }
         for (condition, test) in (0..).zip(&part.conditions) {
-            let found = self.read_record(store, &test.key)?;
-            let changed = found.as_ref().map(|record| record.version);
-            let current = found.and_then(|record| record.visible(moment.time));
-            if !holds(&test.condition, current.as_ref(), changed) {
+            let found = self.read_summary(store, &test.key)?;
+            if !self.holds(store, &test.key, &found, &test.condition, moment.time)? {
                 return Ok(Some(AbortCause::ConditionFailed {
                     group,
                     condition,
-                    current: current.map(|value| value.version),
+                    current: found.current(moment.time),
                 }));
             }
         }
