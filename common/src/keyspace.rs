@@ -239,10 +239,10 @@ impl KeyspaceOptions {
                 "set default_level to bounded, session or eventual; or set mode to sync, raft or paxos",
             ));
         }
-        if matches!(self.default_level, Level::Bounded(bound) if bound > LONGEST_RETENTION) {
+        if matches!(self.default_level, Level::Bounded(bound) if bound.is_zero() || bound > LONGEST_RETENTION) {
             return Err(value(
                 "default_level",
-                "use a bound of at most 30 days, or use eventual",
+                "use a bound from 1 ms to 30 days, or use another level",
             ));
         }
         if self.mode.is_voting() {
@@ -563,6 +563,10 @@ mod tests {
         );
         let endless = format!("bounded:{}s", u64::MAX);
         refused(|s| s.default_level = Some(endless), &["default_level", "30 days"]);
+        refused(
+            |s| s.default_level = Some("bounded:0ms".into()),
+            &["default_level", "1 ms"],
+        );
         refused(|s| s.delimiter = Some("::".into()), &["delimiter"]);
         refused(|s| s.delimiter = Some("\u{e9}".into()), &["delimiter"]);
         refused(
