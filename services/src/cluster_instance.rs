@@ -72,6 +72,10 @@ impl OwnCluster {
         data_dir: &Path,
         lease: Duration,
     ) -> Self {
+        // The first call to the store reports a file that cannot be read.
+        if let (Some(guarded), Ok(Some(instance))) = (metadata.guarded(), kept(&data_dir.join(INSTANCE_FILE))) {
+            guarded.bind_to_instance(&instance);
+        }
         Self {
             metadata,
             claim: Claim::of(&cluster, node),

@@ -70,14 +70,15 @@ pub async fn for_metadata(
     let store = loop {
         match ClusterStore::open(metadata.clone(), cluster.clone()).await {
             Ok(store) => break store,
-            Err(_) if guarded.is_offline() && guarded.known_nodes().is_some() => {
+            Err(_) if guarded.serves_from_copy() && !guarded.node_addresses().1.is_empty() => {
                 tracing::warn!(etcd = %shown, "cannot reach etcd; starting from a shard-node's copy of the metadata");
                 break ClusterStore::new(metadata, cluster);
             }
             Err(error @ (StoreError::Unavailable(_) | StoreError::Unknown(_))) => {
                 tracing::warn!(etcd = %shown, %error, "waiting for the cluster's metadata");
-                *reason.lock().unwrap_or_else(PoisonError::into_inner) =
-                    format!("waiting for the cluster's metadata in etcd at {shown}: {error}");
+                *reason.lock().unwrap_or_else(PoisonError::into_inner) = format!(
+                    "waiting for the cluster's metadata in etcd at {shown}, or for a majority of the nodes: {error}"
+                );
             }
             Err(error) => return Err(ExitReason::Service(error.to_string())),
         }

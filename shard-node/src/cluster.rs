@@ -3,8 +3,8 @@
 //! No client request waits for the metadata store. While the store is unreachable, the node continues with the map and
 //! the configurations that it has. Primary leases are between replicas and do not depend on the store.
 //!
-//! A node that finds no route to the store at its start uses its last copy of the metadata. It compares its disk
-//! version when the store returns, and changes no metadata before that.
+//! A node that finds no route to the store at its start uses its last copy of the metadata, once other nodes have
+//! confirmed it. It compares its disk version when the store returns, and changes no metadata before that.
 //!
 //! Every call to the metadata store has a deadline. A call that times out has an *unknown* outcome and never counts as
 //! failed.
@@ -229,7 +229,12 @@ impl Opener {
         let (store, recorded) = loop {
             match self.open().await {
                 Ok(open) => break open,
-                Err(error) => tracing::warn!(%error, "cannot open the metadata store; retrying"),
+                Err(error) if *may_start.borrow() => tracing::warn!(%error, "cannot open the metadata store; retrying"),
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot open the metadata store; retrying; a start without it needs a majority of the shard-nodes, \
+                     and no other process at this node's last address"
+                ),
             }
             if !*may_start.borrow() && self.may_start_from_copy() {
                 tracing::warn!("starting from the last copy of the metadata; restarted voters wait for each other");
@@ -251,12 +256,11 @@ impl Opener {
         Ok((store, recorded))
     }
 
-    /// Whether the store is unreachable, and the copy lists this process's address for the node. A process with another
-    /// address would receive no messages. It may also be a second process on a copy of the data directory.
+    /// Whether the store is unreachable, and a confirmed copy lists this process's address for the node. A process with
+    /// another address would receive no messages. It may also be a second process on a copy of the data directory.
     fn may_start_from_copy(&self) -> bool {
-        let offline = self.metadata.guarded().filter(GuardedMetadata::is_offline);
-        let map = offline.and_then(|guarded| guarded.known_nodes());
-        map.is_some_and(|map| map.address(self.node) == Some(&self.address))
+        let guarded = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy);
+        guarded.is_some_and(|guarded| guarded.node_addresses().0.as_ref() == Some(&self.address))
     }
 }
 

@@ -64,8 +64,7 @@ pub(crate) async fn serve(
         ))
         .add_service(health_service);
     if let Some(metadata) = metadata {
-        let closing = closing.clone();
-        let shared = MetadataPeerServer::new(MetadataPeerService { metadata, closing });
+        let shared = MetadataPeerServer::new(MetadataPeerService::new(metadata, closing.clone()));
         let shared = AuthenticationCheck::for_services(&guard, shared.max_decoding_message_size(MAX_MESSAGE_BYTES));
         services = services.add_service(InterceptedService::new(shared, role));
     }

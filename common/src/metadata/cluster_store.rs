@@ -205,7 +205,7 @@ impl ClusterStore {
     pub async fn load_at_start(&self) -> Result<(Arc<ClusterMap>, Arc<TokenTable>), StoreError> {
         let give_up = Instant::now() + START_TIMEOUT;
         loop {
-            if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::is_offline) {
+            if let Some(guarded) = self.metadata.guarded().filter(GuardedMetadata::serves_from_copy) {
                 let copy = guarded.copy();
                 let map = self.read_listed(&copy, MapReader::map)?;
                 let tokens = copy.entries.iter().find(|found| found.key == self.tokens_key());

@@ -10,6 +10,8 @@ use fulcrum_types::GroupId;
 use prost::Message;
 use std::collections::BTreeMap;
 
+type StoredLosses = BTreeMap<GroupId, (GroupLosses, Revision)>;
+
 impl ClusterStore {
     fn losses_prefix(&self) -> String {
         format!("{}losses/", self.prefix)
@@ -20,21 +22,29 @@ impl ClusterStore {
     ///
     /// # Errors
     /// The store is unavailable.
-    pub async fn losses(&self) -> Result<BTreeMap<GroupId, (GroupLosses, Revision)>, StoreError> {
+    pub async fn losses(&self) -> Result<StoredLosses, StoreError> {
+        Ok(self.decode_losses(&self.metadata.list(&self.losses_prefix()).await?.entries))
+    }
+
+    /// Like [`Self::losses`], but from this process's copy of the metadata, which the watch keeps current.
+    ///
+    /// # Errors
+    /// The store is embedded, so the process has no copy, and it is unavailable.
+    pub async fn known_losses(&self) -> Result<StoredLosses, StoreError> {
+        match self.metadata.guarded() {
+            Some(guarded) => Ok(self.decode_losses(&guarded.copy_of(&self.losses_prefix()))),
+            None => self.losses().await,
+        }
+    }
+
+    fn decode_losses(&self, entries: &[KeyValue]) -> StoredLosses {
         let prefix = self.losses_prefix();
         let decode = |found: &KeyValue| {
             let group = GroupId(found.key.strip_prefix(&prefix)?.parse().ok()?);
             let losses = GroupLosses::decode(found.value.clone()).unwrap_or_default();
             Some((group, (losses, found.mod_revision)))
         };
-        Ok(self
-            .metadata
-            .list(&prefix)
-            .await?
-            .entries
-            .iter()
-            .filter_map(decode)
-            .collect())
+        entries.iter().filter_map(decode).collect()
     }
 
     /// Stores or deletes the losses of a group, if their key still has the revision `read`. Revision 0 means that the

@@ -74,7 +74,7 @@ impl Watcher {
     /// Reports the process's copy of the metadata whenever the store's watch may be behind it.
     async fn follow_copies(mut self, guarded: GuardedMetadata) -> Result<(), ReceiverDropped> {
         let mut changes = guarded.copy_changes();
-        if guarded.is_offline() {
+        if guarded.relay().is_offline() {
             changes.mark_changed();
         }
         loop {

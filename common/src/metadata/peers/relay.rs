@@ -3,6 +3,7 @@
 //! A probe selects the route, and a call never changes its route. The relay therefore repeats no write.
 
 use super::Peer;
+use crate::entropy::random_u64;
 use crate::metadata::{
     Compare, KeyValue, LeaseId, Listing, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchError, WatchEvent,
     WatchStream,
@@ -14,6 +15,7 @@ use crate::wire::types::millis;
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -47,6 +49,10 @@ pub(in crate::metadata) struct Relay {
     pub(super) direct: Arc<dyn Metadata>,
     /// The prefix of the cluster's keys.
     pub(super) root: String,
+    /// A random id of this process.
+    pub(super) process: u64,
+    /// Whether this process may serve from its copy of the metadata while no route works.
+    pub(super) is_confirmed: AtomicBool,
     /// The result of the latest probe.
     probed: watch::Sender<Option<Result<(), String>>>,
     /// Every notification ends the open watches, because a watch on a failed route can stay silent for 15 s.
@@ -58,6 +64,8 @@ impl Relay {
         Self {
             direct,
             root,
+            process: random_u64(),
+            is_confirmed: AtomicBool::new(false),
             probed: watch::Sender::new(None),
             route: watch::Sender::new(Route::Direct),
         }
@@ -65,6 +73,11 @@ impl Relay {
 
     pub(super) fn route(&self) -> Route {
         self.route.borrow().clone()
+    }
+
+    /// Whether this process reaches the store neither directly nor through a shard-node.
+    pub(in crate::metadata) fn is_offline(&self) -> bool {
+        matches!(*self.route.borrow(), Route::Lost)
     }
 
     /// Whether the direct connection works. `None` before the first probe has ended.

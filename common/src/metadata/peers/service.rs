@@ -2,7 +2,11 @@
 //!
 //! The node relays calls only for the keys of its own cluster, and only over its direct connection. Calls therefore
 //! cannot travel in a circle.
+//!
+//! A caller borrows the node's credentials for the store, which other applications may share. It can therefore renew
+//! and revoke only leases that it got from this relay, and it cannot change the tokens or repair the store.
 
+use crate::limits::MAX_NODES;
 use crate::metadata::{
     Compare, GuardedMetadata, KeyValue, LeaseId, Metadata, MetadataError, Op, Revision, TxnOutcome, WatchEvent,
 };
@@ -15,19 +19,67 @@ use crate::wire::internal::{
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+/// Keys that a caller cannot change, relative to the cluster's prefix. A repair begins with the last one.
+const PROTECTED_KEYS: [&str; 4] = ["tokens", "rollback/changes/tokens", "repairs", "rollback/repairing"];
+/// Maximum duration of a lease. It bounds the number of leases that callers can leave in the store.
+const LONGEST_LEASE: Duration = Duration::from_secs(3600);
+
 /// Implements the gRPC service `MetadataPeer`.
 pub struct MetadataPeerService {
-    /// The node's access to the metadata.
-    pub metadata: GuardedMetadata,
-    /// Ends the relayed watches when the node stops.
-    pub closing: CancellationToken,
+    metadata: GuardedMetadata,
+    closing: CancellationToken,
+    /// The last leases that this relay has granted. A node whose lease is not among them registers again.
+    leases: Mutex<VecDeque<LeaseId>>,
 }
 
 impl MetadataPeerService {
+    /// Creates the service for a node's metadata. `closing` ends the relayed watches when the node stops.
+    #[must_use]
+    pub fn new(metadata: GuardedMetadata, closing: CancellationToken) -> Self {
+        Self {
+            metadata,
+            closing,
+            leases: Mutex::default(),
+        }
+    }
+
+    fn leases(&self) -> MutexGuard<'_, VecDeque<LeaseId>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, MetadataError> {
+        if ttl > LONGEST_LEASE {
+            let reason = "a relay grants leases of at most 1 hour; lower times.node_lease";
+            return Err(MetadataError::Invalid(reason.to_owned()));
+        }
+        let lease = self.metadata.relay().direct.grant_lease(ttl).await?;
+        let mut leases = self.leases();
+        leases.push_front(lease);
+        leases.truncate(MAX_NODES);
+        Ok(lease)
+    }
+
+    fn granted(&self, lease: u64) -> Result<LeaseId, MetadataError> {
+        let lease = LeaseId(lease);
+        let is_granted = self.leases().contains(&lease);
+        is_granted.then_some(lease).ok_or(MetadataError::NoSuchLease { lease })
+    }
+
+    fn check_writable(&self, key: &str) -> Result<(), MetadataError> {
+        match key.strip_prefix(&self.metadata.relay().root) {
+            Some(name) if PROTECTED_KEYS.contains(&name) => Err(MetadataError::Invalid(
+                "a relay neither changes tokens nor repairs the store; use a router that reaches etcd".to_owned(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the direct connection to the store, if all `keys` belong to this cluster.
     fn store_for<'a>(&self, keys: impl IntoIterator<Item = &'a String>) -> Result<&dyn Metadata, MetadataError> {
         let relay = self.metadata.relay();
@@ -55,6 +107,7 @@ impl MetadataPeerService {
             }
             Call::Txn(Txn { compare, ops }) => {
                 let store = self.store_for(compare.iter().chain(&ops).map(|one| &one.key))?;
+                ops.iter().try_for_each(|op| self.check_writable(&op.key))?;
                 let compare = compare
                     .into_iter()
                     .map(|one| Compare::new(one.key, Revision(one.revision)));
@@ -63,9 +116,9 @@ impl MetadataPeerService {
                 response.revision = revision.0;
                 response.succeeded = matches!(outcome, TxnOutcome::Succeeded { .. });
             }
-            Call::GrantLeaseMs(ttl) => response.lease = direct.grant_lease(Duration::from_millis(ttl)).await?.0,
-            Call::KeepAlive(lease) => direct.keep_alive(LeaseId(lease)).await?,
-            Call::RevokeLease(lease) => direct.revoke_lease(LeaseId(lease)).await?,
+            Call::GrantLeaseMs(ttl) => response.lease = self.grant_lease(Duration::from_millis(ttl)).await?.0,
+            Call::KeepAlive(lease) => direct.keep_alive(self.granted(lease)?).await?,
+            Call::RevokeLease(lease) => direct.revoke_lease(self.granted(lease)?).await?,
         }
         Ok(response)
     }
@@ -98,9 +151,14 @@ impl MetadataPeer for MetadataPeerService {
 
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         self.store_for([&request.get_ref().root]).map_err(unavailable)?;
+        let relay = self.metadata.relay();
         Ok(Response::new(DescribeResponse {
             stamp: Some(self.metadata.stamp().into()),
-            reaches_store: self.metadata.relay().reaches_store() == Some(true),
+            reaches_store: relay.reaches_store() == Some(true),
+            is_offline: relay.is_offline(),
+            is_confirmed: self.metadata.is_confirmed(),
+            instance: self.metadata.instance(),
+            process: relay.process,
         }))
     }
 
@@ -110,7 +168,10 @@ impl MetadataPeer for MetadataPeerService {
     }
 
     async fn offer_copy(&self, request: Request<MetadataCopy>) -> Result<Response<OfferCopyResponse>, Status> {
-        self.metadata.learn_copy(request.into_inner()).await;
+        // With a route to the store, the node would take a false copy for the proof of a rollback.
+        if self.metadata.relay().is_offline() {
+            self.metadata.learn_copy(request.into_inner()).await;
+        }
         Ok(Response::new(OfferCopyResponse {}))
     }
 

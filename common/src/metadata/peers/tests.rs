@@ -79,6 +79,24 @@ impl Metadata for Link {
     }
 }
 
+/// The disk and the address of a shard-node. Both outlast its process.
+struct Machine {
+    disk: TempDir,
+    listener: std::net::TcpListener,
+}
+
+fn machines<const N: usize>() -> [Machine; N] {
+    folders().map(|disk| {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        Machine { disk, listener }
+    })
+}
+
+fn copy_file(machine: &Machine) -> std::path::PathBuf {
+    machine.disk.path().join("metadata-copy")
+}
+
 struct Process {
     guarded: GuardedMetadata,
     store: ClusterStore,
@@ -91,17 +109,19 @@ struct Process {
 
 impl Process {
     /// Starts a shard-node, or a router if `node` is `None`. It does not contact other processes yet.
-    async fn start(store: &EmbeddedMetadata, node: Option<(u64, &TempDir)>, is_cut: bool) -> Self {
+    async fn start(store: &EmbeddedMetadata, node: Option<(u64, &Machine)>, is_cut: bool) -> Self {
         let is_cut = Arc::new(AtomicBool::new(is_cut));
         let link = Arc::new(Link {
             store: store.clone(),
             is_cut: is_cut.clone(),
         });
         let guarded = match node {
-            Some((node, folder)) => GuardedMetadata::of_node(link, &cluster(), NodeId(node), folder.path()),
+            Some((node, machine)) => GuardedMetadata::of_node(link, &cluster(), NodeId(node), machine.disk.path()),
             None => GuardedMetadata::new(link, &cluster()),
         };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let [other] = machines();
+        let listener = node.map_or(&other, |(_, machine)| machine).listener.try_clone();
+        let listener = tokio::net::TcpListener::from_std(listener.unwrap()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let store = ClusterStore::new(Arc::new(guarded.clone()), cluster());
         let opened = ClusterStore::open(Arc::new(guarded.clone()), cluster()).await;
@@ -109,10 +129,7 @@ impl Process {
             let info = NodeInfo::new(address.clone());
             store.register_node(NodeId(node), info, LONG).await.unwrap();
         }
-        let service = MetadataPeerServer::new(MetadataPeerService {
-            metadata: guarded.clone(),
-            closing: Default::default(),
-        });
+        let service = MetadataPeerServer::new(MetadataPeerService::new(guarded.clone(), Default::default()));
         let server = tonic::transport::Server::builder().serve_with_incoming(service, TcpListenerStream::new(listener));
         let ((names, keyspaces), mut events) = (watch::channel(Vec::new()), store.watch());
         let follow = async move {
@@ -157,6 +174,25 @@ impl Process {
         assert!(matches!(seen, Ok(Ok(_))), "the process does not learn of {name}");
     }
 
+    /// Ends the process after its copy has reached the disk.
+    async fn stop(self, machine: &Machine) {
+        let store = self.guarded.relay().direct.clone();
+        let on_disk = || GuardedMetadata::of_node(store.clone(), &cluster(), NodeId(1), machine.disk.path());
+        until(|| !self.guarded.stamp().is_ahead_of(on_disk().stamp())).await;
+        for task in self.tasks {
+            task.abort();
+            task.await.unwrap_err();
+        }
+    }
+
+    /// Runs one round of the exchange. Returns whether this process's copy is confirmed afterwards.
+    async fn is_confirmed_by(&self, nodes: &[&Process]) -> bool {
+        let peers = Peers::default();
+        let round = nodes.iter().filter_map(|node| peers.connect(&node.address)).collect();
+        self.guarded.run_round(&peers, round, &mut BTreeMap::new()).await;
+        self.guarded.is_confirmed()
+    }
+
     /// Offers this process's copy to another process. Returns whether that process has taken it.
     async fn passes_copy_to(&self, other: &Process) -> bool {
         let before = other.guarded.stamp();
@@ -180,7 +216,7 @@ fn folders<const N: usize>() -> [TempDir; N] {
 
 #[tokio::test]
 async fn a_node_without_a_connection_reads_and_changes_the_metadata_through_a_peer() {
-    let [stored, first, second] = folders();
+    let ([stored], [first, second]) = (folders(), machines());
     let store = new_store(stored.path(), "a").await;
     let mut helper = Process::start(&store, Some((1, &first)), false).await;
     let mut node = Process::start(&store, Some((2, &second)), false).await;
@@ -208,8 +244,23 @@ async fn a_node_without_a_connection_reads_and_changes_the_metadata_through_a_pe
     assert!(matches!(create().await, Ok(TxnOutcome::Failed { .. })));
     let put = store.get(key).await.unwrap().unwrap();
     assert_eq!(changes.next().await, Some(Ok(crate::metadata::WatchEvent::Put(put))));
-    let foreign = relay.txn(Vec::new(), vec![Op::put("/fulcrum/other/map", "")]).await;
-    assert!(matches!(foreign, Err(MetadataError::Invalid(_))), "{foreign:?}");
+    for key in [
+        "other/map",
+        "test/tokens",
+        "test/rollback/changes/tokens",
+        "test/repairs",
+    ] {
+        let put = relay
+            .txn(Vec::new(), vec![Op::put(format!("/fulcrum/{key}"), "")])
+            .await;
+        assert!(matches!(put, Err(MetadataError::Invalid(_))), "{key}: {put:?}");
+    }
+    let lease = store.grant_lease(LONG).await.unwrap();
+    let unknown = Err(MetadataError::NoSuchLease { lease });
+    assert_eq!(relay.keep_alive(lease).await, unknown);
+    assert_eq!(relay.revoke_lease(lease).await, unknown);
+    assert_eq!(store.keep_alive(lease).await, Ok(()));
+    assert!(relay.grant_lease(LONG * 61).await.is_err());
 
     node.is_cut.store(false, Ordering::Relaxed);
     until(|| node.guarded.connection_problem().is_none()).await;
@@ -217,7 +268,7 @@ async fn a_node_without_a_connection_reads_and_changes_the_metadata_through_a_pe
 
 #[tokio::test]
 async fn processes_agree_on_the_newest_map_while_none_reaches_the_store() {
-    let [stored, first, second] = folders();
+    let ([stored], [first, second]) = (folders(), machines());
     let store = new_store(stored.path(), "a").await;
     let mut one = Process::start(&store, Some((1, &first)), false).await;
     let mut two = Process::start(&store, Some((2, &second)), false).await;
@@ -226,6 +277,7 @@ async fn processes_agree_on_the_newest_map_while_none_reaches_the_store() {
     for node in [&mut one, &mut two] {
         node.sees("old").await;
         node.cut();
+        node.follow_peers(&[]);
     }
     router.create("new").await;
     router.sees("new").await;
@@ -233,29 +285,96 @@ async fn processes_agree_on_the_newest_map_while_none_reaches_the_store() {
     router.follow_peers(&[]);
     one.sees("new").await;
     two.sees("new").await;
+}
 
-    // After a power cut, a node starts from its disk, and a router takes the node's copy.
-    drop((router, two));
-    until(|| {
-        let on_disk = GuardedMetadata::of_node(Arc::new(store.clone()), &cluster(), NodeId(1), first.path());
-        on_disk.stamp() == one.guarded.stamp()
-    })
-    .await;
-    drop(one);
-    let mut one = Process::start(&store, Some((1, &first)), true).await;
-    one.follow_peers(&[]);
-    one.sees("new").await;
+/// Returns the store of three stopped nodes. n3 has missed the creation of the keyspace `new`.
+async fn stopped_cluster(stored: &TempDir, instance: &'static str, machines: &[Machine; 3]) -> EmbeddedMetadata {
+    let store = new_store(stored.path(), instance).await;
+    let mut nodes = Vec::new();
+    for node in (1..).zip(machines) {
+        nodes.push(Process::start(&store, Some(node), false).await);
+    }
+    for (name, stopped) in [("old", 2..3), ("new", 0..2)] {
+        nodes[0].create(name).await;
+        for (mut node, machine) in nodes.drain(stopped.clone()).zip(&machines[stopped]) {
+            node.sees(name).await;
+            node.stop(machine).await;
+        }
+    }
+    store
+}
+
+#[tokio::test]
+async fn processes_start_from_a_copy_only_after_a_majority_has_confirmed_it() {
+    let ([stored], machines) = (folders(), machines());
+    let store = stopped_cluster(&stored, "a", &machines).await;
+    let mut outdated = Process::start(&store, Some((3, &machines[2])), true).await;
     let mut router = Process::start(&store, None, true).await;
-    router.follow_peers(&[&one]);
-    router.sees("new").await;
-    until(|| router.guarded.is_offline()).await;
-    let (map, _) = router.store.load_at_start().await.unwrap();
-    assert_eq!(map.keyspaces().len(), 2);
+    assert!(!outdated.is_confirmed_by(&[]).await);
+    assert!(!router.is_confirmed_by(&[&outdated]).await);
+
+    let _current = Process::start(&store, Some((1, &machines[0])), true).await;
+    outdated.follow_peers(&[]);
+    router.follow_peers(&[&outdated]);
+    for process in [&outdated, &router] {
+        until(|| process.guarded.serves_from_copy()).await;
+        let (map, _) = process.store.load_at_start().await.unwrap();
+        assert!(map.keyspace_by_name("new").is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_second_process_of_a_running_node_does_not_start_from_its_copy() {
+    let ([stored], [twin], machines) = (folders(), machines(), machines());
+    let store = stopped_cluster(&stored, "a", &machines).await;
+    std::fs::copy(copy_file(&machines[0]), copy_file(&twin)).unwrap();
+    let first = Process::start(&store, Some((1, &machines[0])), true).await;
+    let peer = Process::start(&store, Some((2, &machines[1])), true).await;
+    while !first.is_confirmed_by(&[&peer]).await {}
+    let second = Process::start(&store, Some((1, &twin)), true).await;
+    assert!(!second.is_confirmed_by(&[&peer]).await);
+}
+
+#[tokio::test]
+async fn a_node_with_a_damaged_or_foreign_copy_takes_that_of_a_peer() {
+    let ([stored, other], foreign, machines) = (folders(), machines(), machines());
+    let store = stopped_cluster(&stored, "a", &machines).await;
+    stopped_cluster(&other, "b", &foreign).await;
+    std::fs::write(copy_file(&machines[1]), "damaged").unwrap();
+    std::fs::copy(copy_file(&foreign[0]), copy_file(&machines[2])).unwrap();
+    let mut nodes = Vec::new();
+    for node in (1..).zip(&machines) {
+        let mut node = Process::start(&store, Some(node), true).await;
+        node.guarded.bind_to_instance("a");
+        node.follow_peers(&[]);
+        nodes.push(node);
+    }
+    for (node, machine) in nodes.iter().zip(&machines) {
+        until(|| node.guarded.serves_from_copy()).await;
+        let address = machine.listener.local_addr().unwrap().to_string();
+        assert_eq!(node.guarded.node_addresses().0, Some(address));
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_reaches_the_store_ignores_an_offered_copy() {
+    let ([stored, forged], [first]) = (folders(), machines());
+    let store = new_store(stored.path(), "a").await;
+    let node = Process::start(&store, Some((1, &first)), false).await;
+    let forger = new_store(forged.path(), "a").await;
+    let repairs = Op::put("/fulcrum/test/repairs", "1");
+    forger.txn(Vec::new(), vec![repairs]).await.unwrap();
+    let forger = Process::start(&forger, None, false).await;
+    let mut peer = Peers::default().connect(&node.address).unwrap();
+    let copy = forger.guarded.copy_for(Stamp::default());
+    peer.client.offer_copy(copy).await.unwrap();
+    node.guarded.list("/fulcrum/test/").await.unwrap();
+    assert_eq!(node.guarded.rollback(), None);
 }
 
 #[tokio::test]
 async fn a_node_rejects_a_copy_from_a_restored_store_or_from_another_cluster() {
-    let [stored, restored, other, first, empty] = folders();
+    let ([stored, restored, other], [first, empty]) = (folders(), machines());
     let store = new_store(stored.path(), "a").await;
     let mut node = Process::start(&store, Some((1, &first)), false).await;
     let file = |folder: &TempDir| folder.path().join(store_file::NAME);

@@ -5,12 +5,14 @@
 
 use super::super::peers::Relay;
 use super::super::stored_map::{MapKeys, MapReader};
-use super::super::{Listing, Revision};
+use super::super::{KeyValue, Listing, Revision};
 use super::copy::StoreCopy;
-use super::guard::{GuardedMetadata, lock};
+use super::guard::{GuardedMetadata, Memory, lock};
 use super::keeper::save_copy;
 use crate::map::{ClusterId, ClusterMap};
-use crate::wire::internal::{CopyStamp, MetadataCopy};
+use crate::wire::internal::{CopyStamp, DescribeResponse, MetadataCopy};
+use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 
@@ -25,6 +27,10 @@ pub(in crate::metadata) struct Stamp {
 }
 
 impl Stamp {
+    pub(in crate::metadata) fn of(described: &DescribeResponse) -> Self {
+        described.stamp.unwrap_or_default().into()
+    }
+
     /// Whether this copy is newer in a key that processes act on.
     pub(in crate::metadata) fn is_ahead_of(self, other: Self) -> bool {
         self > other && self.sum != other.sum
@@ -56,8 +62,26 @@ impl GuardedMetadata {
         &self.shared.store
     }
 
-    pub(in crate::metadata) fn is_of_node(&self) -> bool {
-        self.shared.node.is_some()
+    /// Names the cluster instance that this node's data belongs to. Discards a copy of another instance, because its
+    /// map would make the node delete that data.
+    pub fn bind_to_instance(&self, instance: &str) {
+        let mut memory = lock(&self.shared.memory);
+        let found = memory.copy.get(&self.shared.keys.cluster_instance());
+        if found.is_some_and(|found| found.value != instance) {
+            tracing::error!("the local copy of the metadata belongs to another cluster; ignoring it");
+            *memory = Memory::default();
+        }
+        memory.bound_instance = Bytes::from(instance.to_owned());
+    }
+
+    /// Returns the id of this process's cluster instance. It is empty if the process knows none.
+    pub(in crate::metadata) fn instance(&self) -> Bytes {
+        self.instance_in(&lock(&self.shared.memory))
+    }
+
+    fn instance_in(&self, memory: &Memory) -> Bytes {
+        let found = memory.copy.get(&self.shared.keys.cluster_instance());
+        found.map_or(&memory.bound_instance, |found| &found.value).clone()
     }
 
     pub(in crate::metadata) fn stamp(&self) -> Stamp {
@@ -68,9 +92,19 @@ impl GuardedMetadata {
         Stamp { repairs, revision, sum }
     }
 
-    /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
+    /// Returns the addresses of the shard-nodes in this process's copy: its own, and all others.
     #[must_use]
-    pub fn known_nodes(&self) -> Option<ClusterMap> {
+    pub fn node_addresses(&self) -> (Option<String>, Vec<String>) {
+        let own = self.shared.node.as_ref().map(|(node, _)| node);
+        let map = self.map_head();
+        let nodes = map.iter().flat_map(ClusterMap::nodes);
+        let mut addresses: BTreeMap<_, _> = nodes.map(|(id, info)| (id, info.address.clone())).collect();
+        let own = own.and_then(|own| addresses.remove(own));
+        (own, addresses.into_values().collect())
+    }
+
+    /// Returns the cluster map in this process's copy, without its keyspaces. `None` if the copy has no map.
+    fn map_head(&self) -> Option<ClusterMap> {
         let keys = MapKeys::new(&self.shared.keys.root);
         let head = lock(&self.shared.memory).copy.get(keys.head())?.clone();
         let mut reader = MapReader::new(keys, ClusterId::new(self.shared.keys.cluster()).ok()?);
@@ -78,21 +112,15 @@ impl GuardedMetadata {
         reader.map().ok()
     }
 
-    /// Returns the addresses of the shard-nodes in this process's copy, except its own.
-    pub(in crate::metadata) fn peer_addresses(&self) -> Vec<String> {
-        let own = self.shared.node.as_ref().map(|(node, _)| node);
-        let map = self.known_nodes();
-        let others = map
-            .iter()
-            .flat_map(ClusterMap::nodes)
-            .filter(|(id, _)| Some(*id) != own);
-        others.map(|(_, info)| info.address.clone()).collect()
-    }
-
     /// Returns this process's copy, in order to serve from it. It can be outdated.
     pub(in crate::metadata) fn copy(&self) -> Listing {
         self.shared.has_used_copy.store(true, Ordering::Relaxed);
         lock(&self.shared.memory).copy.listing()
+    }
+
+    /// Returns the keys with a prefix in this process's copy.
+    pub(in crate::metadata) fn copy_of(&self, prefix: &str) -> Vec<KeyValue> {
+        lock(&self.shared.memory).copy.with_prefix(prefix).cloned().collect()
     }
 
     /// Returns a receiver that is notified when the copy may contain changes that the store's watch does not deliver.
@@ -138,11 +166,11 @@ impl GuardedMetadata {
         let mut memory = lock(&shared.memory);
         let known = &memory.copy;
         let copy = partial.with_values_before(Revision(offered.since), known)?;
-        let instance = |copy: &StoreCopy| copy.get(&keys.cluster_instance()).map(|found| found.value.clone());
-        let is_same_cluster = match instance(known) {
-            Some(own) => instance(&copy) == Some(own),
-            // Only the store can tell a node without a copy whether its data belongs to this cluster.
-            None => shared.node.is_none(),
+        let own = self.instance_in(&memory);
+        let is_same_cluster = match copy.get(&keys.cluster_instance()) {
+            // Only the store can tell a new node which cluster it joins.
+            _ if own.is_empty() => shared.node.is_none(),
+            found => found.is_some_and(|found| found.value == own),
         };
         let order = |copy: &StoreCopy| (copy.version(keys), copy.sum(keys));
         if !is_same_cluster || order(&copy) <= order(known) || shared.proof(&memory, &copy.listing()).is_some() {

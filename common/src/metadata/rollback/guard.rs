@@ -14,6 +14,7 @@ use super::saved::{Saved, find_saved, mark_revision, save};
 use super::{Keys, count, file, find, revision_of};
 use crate::map::ClusterId;
 use async_trait::async_trait;
+use bytes::Bytes;
 use fulcrum_types::NodeId;
 use futures::StreamExt;
 use futures::stream;
@@ -69,6 +70,8 @@ pub(super) struct Memory {
     pub(super) witness: u64,
     /// Whether the copy in memory is newer than the one on disk.
     pub(super) is_unsaved: bool,
+    /// See [`GuardedMetadata::bind_to_instance`].
+    pub(super) bound_instance: Bytes,
 }
 
 #[derive(Clone)]
@@ -118,6 +121,11 @@ impl GuardedMetadata {
             }
         };
         Self::with(store, cluster, Some((node, data_dir.to_owned())), memory)
+    }
+
+    /// Whether this process has compared its copy with the store.
+    pub(in crate::metadata) fn has_read_store(&self) -> bool {
+        !matches!(*lock(&self.shared.mode), Mode::Unchecked)
     }
 
     fn with(store: Arc<dyn Metadata>, cluster: &ClusterId, node: Option<(NodeId, PathBuf)>, memory: Memory) -> Self {
