@@ -66,6 +66,8 @@ pub struct ClusterStatus {
     pub placement: Option<PlacementStatus>,
     /// Description of the rollback, if the metadata store was restored from an older state.
     pub metadata_rollback: Option<String>,
+    /// The name of each keyspace whose metadata cannot be decoded, with the reason. It serves no request.
+    pub unreadable_keyspaces: Vec<(String, String)>,
 }
 
 /// What a repair of the metadata store did.
@@ -497,6 +499,7 @@ fn status(wire: v1::StatusResponse) -> Result<ClusterStatus, Error> {
             size: disk.size_bytes,
         }),
     });
+    let unreadable = wire.unreadable_keyspaces.into_iter();
     Ok(ClusterStatus {
         cluster_id: wire.cluster_id,
         map_version: MapVersion(wire.map_version),
@@ -504,6 +507,7 @@ fn status(wire: v1::StatusResponse) -> Result<ClusterStatus, Error> {
         groups: wire.groups.into_iter().map(group).collect::<Result<_, _>>()?,
         placement: wire.placement.map(placement::status),
         metadata_rollback: Some(wire.metadata_rollback).filter(|reason| !reason.is_empty()),
+        unreadable_keyspaces: unreadable.map(|one| (one.name, one.reason)).collect(),
     })
 }
 

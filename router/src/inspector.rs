@@ -8,6 +8,7 @@ use crate::admin::scaling::running_scales;
 use crate::admin::{AdminService, status_response};
 use crate::service::KvService;
 use bytes::Bytes;
+use fulcrum_common::ClusterMap;
 use fulcrum_common::auth::{Caller, Guard};
 use fulcrum_common::routing::RoutingView;
 use fulcrum_common::tls::{Acceptor, Port, Tls};
@@ -111,10 +112,10 @@ impl Inspector {
         read.await.ok()?
     }
 
-    /// A number that rises when the router learns of a loss, or that an operator has closed one.
+    /// The loss certificates of the keyspaces in `map`, as the router has last read them. They lack the lost entries.
     #[must_use]
-    pub fn losses_version(&self) -> u64 {
-        self.admin.losses.version()
+    pub fn certificates(&self, map: &ClusterMap) -> Vec<v1::failover_report_response::Certificate> {
+        self.admin.losses.known_certificates(map)
     }
 
     /// Calls `Admin.FailoverReport`.

@@ -12,9 +12,8 @@ use fulcrum_common::ClusterMap;
 use fulcrum_common::metadata::{ClusterStore, Revision, StoreError};
 use fulcrum_common::wire::internal::{CertificatesResponse, GroupLosses};
 use fulcrum_common::wire::v1::failover_report_response::Certificate;
-use fulcrum_types::{GroupId, KeyspaceId};
+use fulcrum_types::{GroupId, KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Copies = BTreeMap<GroupId, GroupLosses>;
@@ -23,7 +22,8 @@ type Copies = BTreeMap<GroupId, GroupLosses>;
 pub(crate) struct LossLedger {
     store: ClusterStore,
     copies: Mutex<Copies>,
-    version: AtomicU64,
+    /// The last answer of each node, without the lost entries. It includes the failovers that lost nothing.
+    answers: Mutex<BTreeMap<NodeId, CertificatesResponse>>,
 }
 
 impl LossLedger {
@@ -31,7 +31,7 @@ impl LossLedger {
         Self {
             store,
             copies: Mutex::default(),
-            version: AtomicU64::new(0),
+            answers: Mutex::default(),
         }
     }
 
@@ -39,21 +39,18 @@ impl LossLedger {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number that rises with each change of the ledger.
-    pub(crate) fn version(&self) -> u64 {
-        self.version.load(Ordering::Relaxed)
+    fn answers(&self) -> MutexGuard<'_, BTreeMap<NodeId, CertificatesResponse>> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn add(&self, group: GroupId, losses: &GroupLosses) {
-        if unite(self.copies().entry(group).or_default(), losses) {
-            self.version.fetch_add(1, Ordering::Relaxed);
-        }
+        unite(self.copies().entry(group).or_default(), losses);
     }
 
     /// Copies what the nodes have reported about groups with a loss.
-    pub(crate) fn learn(&self, map: &ClusterMap, answers: &[CertificatesResponse]) {
-        let parts = || answers.iter().flat_map(|answer| &answer.parts);
-        let notes = || answers.iter().flat_map(|answer| &answer.notes);
+    pub(crate) fn learn<'a>(&self, map: &ClusterMap, answers: impl Iterator<Item = &'a CertificatesResponse> + Clone) {
+        let parts = || answers.clone().flat_map(|answer| &answer.parts);
+        let notes = || answers.clone().flat_map(|answer| &answer.notes);
         let lossy = parts().filter(|part| part.acknowledged_lost > 0);
         let mut groups: BTreeSet<GroupId> = lossy.map(|part| GroupId(part.group)).collect();
         groups.extend(self.copies().keys());
@@ -78,9 +75,18 @@ impl LossLedger {
         }
     }
 
+    /// Replaces the last answers of some nodes, and forgets those of removed nodes. Copies the losses in all answers
+    /// again, because an earlier map may have lacked their groups.
+    pub(crate) fn follow(&self, map: &ClusterMap, changed: Vec<(NodeId, CertificatesResponse)>) {
+        let mut answers = self.answers();
+        answers.extend(changed);
+        answers.retain(|node, _| map.nodes().contains_key(node));
+        self.learn(map, answers.values());
+    }
+
     /// Merges the ledger and the metadata store in both directions. Deletes the losses of dropped keyspaces.
     pub(crate) async fn synchronize(&self, map: &ClusterMap) -> Result<(), StoreError> {
-        let mut stored = self.store.losses().await?;
+        let mut stored = self.store.known_losses().await?;
         for (group, (losses, _)) in &stored {
             self.add(*group, losses);
         }
@@ -138,6 +144,23 @@ impl LossLedger {
         certificates
     }
 
+    /// Returns the certificates of the keyspaces in `map`, without a call to a node.
+    pub(crate) fn known_certificates(&self, map: &ClusterMap) -> Vec<Certificate> {
+        let answers = self.answers().values().cloned().collect();
+        let mut certificates = self.certificates(map, None, answers);
+        certificates.retain(|one| !one.keyspace.is_empty());
+        certificates
+    }
+
+    /// Whether an operator has yet to replay or dismiss a loss of the group.
+    pub(crate) async fn has_open(&self, group: GroupId) -> Result<bool, StoreError> {
+        if let Some((stored, _)) = self.store.known_losses().await?.get(&group) {
+            self.add(group, stored);
+        }
+        let certificates = assemble(Vec::new(), self.copies().get(&group).into_iter());
+        Ok(certificates.iter().any(|one| one.acknowledged_lost > 0 && !one.closed))
+    }
+
     /// Sets the metrics of lost writes.
     pub(crate) fn measure(&self, map: &ClusterMap, metrics: &Metrics) {
         let mut sums: BTreeMap<(String, GroupId), (u64, u64)> = BTreeMap::new();
@@ -150,12 +173,6 @@ impl LossLedger {
             metrics.lost_writes(&keyspace, group, lost, open);
         }
     }
-}
-
-/// Whether an operator has yet to replay or dismiss a loss.
-pub(crate) fn has_open(losses: &GroupLosses) -> bool {
-    let certificates = assemble(Vec::new(), [losses].into_iter());
-    certificates.iter().any(|one| one.acknowledged_lost > 0 && !one.closed)
 }
 
 /// Assembles certificates. A node's part takes precedence over its copy, because only the former has the entries.
@@ -236,7 +253,7 @@ mod tests {
     /// What a newly started router reports, if the nodes give these answers.
     async fn reported(store: &ClusterStore, map: &ClusterMap, answers: &[CertificatesResponse]) -> Vec<(u64, bool)> {
         let ledger = LossLedger::new(store.clone());
-        ledger.learn(map, answers);
+        ledger.learn(map, answers.iter());
         ledger.synchronize(map).await.unwrap();
         let certificates = ledger.certificates(map, None, answers.to_vec());
         certificates
@@ -261,9 +278,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_answer_of_a_node_counts_once_the_map_has_its_group() {
+        let (store, map) = cluster().await;
+        let ledger = LossLedger::new(store.clone());
+        let mut older = ClusterMap::new(store.cluster_id().clone());
+        older.set_node(NodeId(1), NodeInfo::new("127.0.0.1:1"));
+        ledger.follow(&older, vec![(NodeId(1), loss(1, 5))]);
+        assert_eq!(ledger.known_certificates(&older), []);
+        ledger.follow(&map, Vec::new());
+        assert_eq!(ledger.known_certificates(&map)[0].acknowledged_lost, 5);
+        assert_eq!(ledger.has_open(GROUP).await, Ok(true));
+    }
+
+    #[tokio::test]
     async fn closing_a_loss_leaves_later_losses_open() {
         let (store, map) = cluster().await;
-        let is_open = async || has_open(&store.losses().await.unwrap()[&GROUP].0);
+        let is_open = async || LossLedger::new(store.clone()).has_open(GROUP).await.unwrap();
         reported(&store, &map, &[loss(1, 5)]).await;
         let ledger = LossLedger::new(store.clone());
         assert_eq!(ledger.close(GROUP, &[1, 2]).await, Ok(false));

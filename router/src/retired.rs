@@ -9,7 +9,7 @@
 //! therefore delays the removal, and a wrong wall clock cannot hasten it.
 
 use crate::drops::{DropError, KeyspaceDrops};
-use crate::losses::has_open;
+use crate::losses::LossLedger;
 use fulcrum_common::Keyspace;
 use fulcrum_types::{GroupId, Participant};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs forever, and removes each retired group as soon as that is safe.
-pub(crate) async fn follow(drops: KeyspaceDrops) {
+pub(crate) async fn follow(drops: KeyspaceDrops, losses: Arc<LossLedger>) {
     let mut first_seen: BTreeMap<GroupId, Instant> = BTreeMap::new();
     loop {
         sleep(CHECK_EVERY).await;
@@ -35,7 +35,7 @@ pub(crate) async fn follow(drops: KeyspaceDrops) {
                 {
                     continue;
                 }
-                let removed = timeout(ATTEMPT_TIMEOUT, remove(&drops, keyspace, group)).await;
+                let removed = timeout(ATTEMPT_TIMEOUT, remove(&drops, &losses, keyspace, group)).await;
                 match removed.unwrap_or(Err(DropError::Late)) {
                     Ok(true) => tracing::info!(keyspace = keyspace.name, %group, "removed a retired group"),
                     Ok(false) => {}
@@ -47,9 +47,13 @@ pub(crate) async fn follow(drops: KeyspaceDrops) {
 }
 
 /// Returns whether this router has removed the group.
-async fn remove(drops: &KeyspaceDrops, keyspace: &Arc<Keyspace>, group: GroupId) -> Result<bool, DropError> {
-    let losses = drops.store.losses().await?;
-    if losses.get(&group).is_some_and(|(losses, _)| has_open(losses)) {
+async fn remove(
+    drops: &KeyspaceDrops,
+    losses: &LossLedger,
+    keyspace: &Arc<Keyspace>,
+    group: GroupId,
+) -> Result<bool, DropError> {
+    if losses.has_open(group).await? {
         return Ok(false);
     }
     if keyspace.may_hold_transactions() {
@@ -93,11 +97,12 @@ mod tests {
             let finished = store.change_move(&map, id, MoveId(1), 1, &MoveChange::Finish).await;
             retired.extend(&finished.unwrap().keyspace(id).unwrap().scaling.retired);
         }
-        tokio::spawn(follow(KeyspaceDrops {
+        let drops = KeyspaceDrops {
             groups: Arc::new(SilentGroups),
             table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
             store: store.clone(),
-        }));
+        };
+        tokio::spawn(follow(drops, Arc::new(LossLedger::new(store.clone()))));
         for (wait_s, expected) in [(599, [false, false]), (10, [true, false])] {
             sleep(Duration::from_secs(wait_s)).await;
             let map = store.load_map().await.unwrap();

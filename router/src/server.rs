@@ -284,13 +284,14 @@ async fn serve(
         store: store.clone(),
     };
     tokio::spawn(drops.clone().follow());
-    tokio::spawn(crate::retired::follow(drops.clone()));
+    let losses = Arc::new(LossLedger::new(store.clone()));
+    tokio::spawn(crate::retired::follow(drops.clone(), losses.clone()));
     tokio::spawn(crate::alters::follow(table.clone(), store.clone()));
     let coordinator = Coordinator::start(groups, table, cluster_clock.clone(), bounds, transactions);
     let transactions = TransactionsService::new(coordinator, audit.clone(), default_deadline, lifecycle.clone());
     let admin = AdminService {
         dispatch: dispatch.clone(),
-        losses: Arc::new(LossLedger::new(store.clone())),
+        losses,
         store,
         drops,
         guard: guard.clone(),

@@ -26,6 +26,7 @@ pub(crate) fn sees(caller: &Caller, keyspace: &str) -> Result<(), Status> {
 /// Removes the groups and failovers of keyspaces that the caller may not read.
 pub(crate) fn status(caller: &Caller, map: &ClusterMap, response: &mut v1::StatusResponse) {
     response.groups.retain(|group| caller.sees(&group.keyspace));
+    response.unreadable_keyspaces.retain(|one| caller.sees(&one.name));
     let seen = |group: u64| {
         let keyspace = map.groups().get(&GroupId(group)).map(|group| group.keyspace);
         let keyspace = keyspace.and_then(|keyspace| map.keyspace(keyspace));

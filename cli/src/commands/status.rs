@@ -36,8 +36,11 @@ pub async fn run(context: &Context, args: &StatusArgs) -> CommandResult {
 
 fn render(status: &ClusterStatus, paint: Paint) -> String {
     let mut text = format!("cluster {}, map {}\n\n", status.cluster_id, status.map_version);
-    if let Some(rollback) = &status.metadata_rollback {
-        text.push_str(&paint.red(rollback));
+    let unreadable = status.unreadable_keyspaces.iter().map(|(name, reason)| {
+        format!("keyspace {name} is unreadable: {reason}; repair that key, or run `fulcrum keyspace drop {name}`")
+    });
+    for problem in status.metadata_rollback.clone().into_iter().chain(unreadable) {
+        text.push_str(&paint.red(&problem));
         text.push_str("\n\n");
     }
     text.push_str(&nodes(status, paint));
@@ -316,6 +319,10 @@ fn as_json(status: &ClusterStatus) -> Value {
         "groups": status.groups.iter().map(group_json).collect::<Vec<_>>(),
         "placement": status.placement.as_ref().map(placement_json),
         "metadata_rollback": status.metadata_rollback,
+        "unreadable_keyspaces": status.unreadable_keyspaces.iter().map(|(name, reason)| json!({
+            "name": name,
+            "reason": reason,
+        })).collect::<Vec<_>>(),
     })
 }
 
@@ -455,6 +462,7 @@ mod tests {
                 ..PlacementStatus::default()
             }),
             metadata_rollback: None,
+            unreadable_keyspaces: Vec::new(),
         }
     }
 
@@ -540,6 +548,15 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
             "{shown}"
         );
         assert_eq!(as_json(&status)["metadata_rollback"], status.metadata_rollback.unwrap());
+    }
+
+    #[test]
+    fn an_unreadable_keyspace_is_shown_with_its_reason() {
+        let mut status = sample();
+        status.unreadable_keyspaces = vec![("orders".into(), "no JSON".into())];
+        let shown = render(&status, Paint::plain());
+        assert!(shown.contains("keyspace orders is unreadable: no JSON"), "{shown}");
+        assert_eq!(as_json(&status)["unreadable_keyspaces"][0]["name"], "orders");
     }
 
     #[test]

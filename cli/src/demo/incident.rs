@@ -278,6 +278,7 @@ mod tests {
             groups: primaries.iter().enumerate().map(group).collect(),
             placement: None,
             metadata_rollback: None,
+            unreadable_keyspaces: Vec::new(),
         }
     }
 

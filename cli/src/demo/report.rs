@@ -311,6 +311,7 @@ mod tests {
                     groups: Vec::new(),
                     placement: None,
                     metadata_rollback: None,
+                    unreadable_keyspaces: Vec::new(),
                 },
                 report: FailoverReport {
                     certificates: Vec::new(),

@@ -43,6 +43,11 @@ impl ClusterMap {
         Some((id, groups))
     }
 
+    /// Returns the keyspaces that cannot be decoded.
+    pub fn unreadable_keyspaces(&self) -> impl Iterator<Item = &UnreadableKeyspace> {
+        self.unreadable.values()
+    }
+
     /// Fails if the keyspace with this name is unreadable. Without a name, fails if any keyspace is.
     pub fn check_readable(&self, name: Option<&str>) -> Result<(), MapError> {
         let mut all = self.unreadable.values();

@@ -149,12 +149,13 @@ function nodeHeader(node, lab, locked, fallback) {
     node.disk_healthy === false && "disk failed",
     faults?.clock_s && `${faults.clock_s < 0 ? "−" : "+"}${age(Math.abs(faults.clock_s) * 1000)}`,
     node.draining && "draining",
+    node.metadata_problem && "no etcd",
     node.zone && `zone ${node.zone}`,
   ].find(Boolean);
   return el(
     "div.node",
     { role: "rowheader", class: !node.reachable && "down" },
-    el("b", { title: node.error || node.address }, `n${node.id}`),
+    el("b", { title: node.error || node.metadata_problem || node.address }, `n${node.id}`),
     el("span.zone", null, words || fallback),
     faults && nodeControls(faults, locked),
   );

@@ -14,6 +14,8 @@ pub(crate) struct Snapshot {
     pub(crate) cluster: Cluster,
     /// Says that the metadata store was restored to an older state. Empty if it was not.
     pub(crate) metadata_rollback: String,
+    /// The names of the keyspaces whose metadata cannot be decoded.
+    pub(crate) unreadable: Vec<String>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) keyspaces: Vec<Keyspace>,
     pub(crate) groups: Vec<Group>,
@@ -49,6 +51,8 @@ pub(crate) struct Node {
     pub(crate) error: String,
     /// `None` while the metadata store does not answer.
     pub(crate) leased: Option<bool>,
+    /// Empty while the node has its own connection to the metadata store.
+    pub(crate) metadata_problem: String,
     pub(crate) draining: bool,
     pub(crate) primaries: u32,
     pub(crate) replicas: u32,

@@ -13,6 +13,7 @@ pub(crate) struct View<'a> {
     /// Read only those fields of the snapshot that are not about keyspaces.
     pub(crate) snapshot: &'a Snapshot,
     pub(crate) keyspaces: Vec<&'a Keyspace>,
+    pub(crate) unreadable: Vec<&'a String>,
     pub(crate) groups: Vec<&'a Group>,
     pub(crate) costs: Vec<&'a Cost>,
     pub(crate) outcomes: Vec<(&'a String, &'a Outcomes)>,
@@ -54,6 +55,7 @@ impl<'a> View<'a> {
         Self {
             snapshot,
             keyspaces: snapshot.keyspaces.iter().filter(|one| sees(&one.name)).collect(),
+            unreadable: snapshot.unreadable.iter().filter(|name| sees(name)).collect(),
             groups,
             costs: snapshot
                 .traffic

@@ -30,6 +30,11 @@ pub(crate) fn status_response(
         .groups()
         .iter()
         .filter(|(_, group)| only.is_none_or(|k| k.id == group.keyspace));
+    let unreadable = view.map.unreadable_keyspaces().filter(|_| only.is_none());
+    let unreadable = unreadable.map(|keyspace| v1::status_response::UnreadableKeyspace {
+        name: keyspace.name.clone(),
+        reason: keyspace.reason.clone(),
+    });
     v1::StatusResponse {
         cluster_id: view.map.cluster_id().to_string(),
         map_version: view.map.version().0,
@@ -40,6 +45,7 @@ pub(crate) fn status_response(
         placement: None,
         metadata_rollback: String::new(),
         failovers,
+        unreadable_keyspaces: unreadable.collect(),
     }
 }
 

@@ -2,7 +2,6 @@
 
 use super::{AdminService, invalid, store_error, timed};
 use fulcrum_common::routing::RoutingView;
-use fulcrum_common::wire::v1::failover_report_response::Certificate;
 use fulcrum_common::wire::{internal, v1};
 use fulcrum_types::{GroupId, NodeId};
 use futures::future::join_all;
@@ -11,11 +10,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a report waits for the metadata store. After that, it uses the losses that this router knows.
 const REPORT_WAIT: Duration = Duration::from_millis(500);
 /// How long the background task waits for the metadata store.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
+
+type Version = internal::CertificatesVersionResponse;
 
 impl AdminService {
     /// Returns the certificates of all keyspaces, and the nodes that did not answer.
@@ -36,7 +37,7 @@ impl AdminService {
                 None => unreachable.push(node.0),
             }
         }
-        self.losses.learn(&view.map, &answers);
+        self.losses.learn(&view.map, answers.iter());
         self.synchronize_losses(view, REPORT_WAIT).await;
         let only = (request.group != 0).then_some(GroupId(request.group));
         v1::FailoverReportResponse {
@@ -57,38 +58,40 @@ impl AdminService {
         Ok(v1::CloseLossesResponse {})
     }
 
-    /// Runs forever, and keeps the ledger and its metrics current. Reads the certificates only after they have changed,
-    /// because a node decodes them in its event loop.
+    /// Runs forever, and keeps the ledger and its metrics current.
     pub(crate) async fn follow_losses(self) {
-        let mut read = BTreeMap::new();
+        let mut versions = BTreeMap::new();
         loop {
             let view = self.dispatch.table.view();
-            let mut versions = self.certificate_versions(&view).await;
-            if versions.iter().any(|(node, version)| read.get(node) != Some(version)) {
-                let report = self.loss_report(v1::FailoverReportRequest::default()).await;
-                versions.retain(|node, _| !report.unreachable.contains(&node.0));
-                // The ledger ignores a group that this router's map does not have yet. The next check reads it again.
-                let is_unknown = |one: &Certificate| one.acknowledged_lost > 0 && one.keyspace.is_empty();
-                if !report.certificates.iter().any(is_unknown) {
-                    read = versions;
-                }
+            let nodes = view.map.nodes().keys();
+            let reads = nodes.map(|node| self.read_if_changed(&view, *node, versions.get(node).copied()));
+            let mut changed = Vec::new();
+            for (node, version, answer) in join_all(reads).await.into_iter().flatten() {
+                versions.insert(node, version);
+                changed.push((node, answer));
             }
+            self.losses.follow(&view.map, changed);
             self.synchronize_losses(&view, CHECK_WAIT).await;
             sleep(CHECK_EVERY).await;
         }
     }
 
-    /// The version of the certificates of each node that answers.
-    async fn certificate_versions(
+    /// Reads the certificates of a node unless they still have the version `known`, because the node decodes them in
+    /// its event loop.
+    async fn read_if_changed(
         &self,
         view: &RoutingView,
-    ) -> BTreeMap<NodeId, internal::CertificatesVersionResponse> {
-        let asked = view.map.nodes().keys().map(|&node| async move {
-            let request = timed(internal::CertificatesVersionRequest {});
-            let answer = self.client(view, node).ok()?.certificates_version(request).await.ok()?;
-            Some((node, answer.into_inner()))
-        });
-        join_all(asked).await.into_iter().flatten().collect()
+        node: NodeId,
+        known: Option<Version>,
+    ) -> Option<(NodeId, Version, internal::CertificatesResponse)> {
+        let mut client = self.client(view, node).ok()?;
+        let request = timed(internal::CertificatesVersionRequest {});
+        let version = client.certificates_version(request).await.ok()?.into_inner();
+        if known == Some(version) {
+            return None;
+        }
+        let answer = client.certificates(timed(internal::CertificatesRequest::default()));
+        Some((node, version, answer.await.ok()?.into_inner()))
     }
 
     async fn synchronize_losses(&self, view: &RoutingView, wait: Duration) {

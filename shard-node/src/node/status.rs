@@ -41,8 +41,6 @@ pub struct NodeStatus {
     pub pinned: usize,
     /// Bytes staged and not durable yet.
     pub staged_bytes: usize,
-    /// Number of records that the node has added to its loss certificates since it started.
-    pub certificate_writes: u64,
     /// Space on the node's disk. None if unknown.
     pub disk: Option<DiskSpace>,
     /// Why the node must stop, if it must.
@@ -122,7 +120,6 @@ impl Node {
             watching: self.ordered().map(KeyValueService::waiting_polls).sum(),
             pinned: self.ordered().map(KeyValueService::pinned_states).sum(),
             staged_bytes: self.context.io.store.pending_bytes(),
-            certificate_writes: self.context.io.store.certificate_writes(),
             // The event loop fills in the disk space, because `Node` has no access to the file system.
             disk: None,
             fatal: self.fatal.clone(),

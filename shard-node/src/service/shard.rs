@@ -330,7 +330,6 @@ fn status_to_wire(
         disk_healthy: Some(health.disk_healthy),
         invalid_aborts: health.invalid_aborts,
         commit_waits: commit_waits.collect(),
-        certificate_writes: node.certificate_writes,
         scales,
         metadata_problem: String::new(),
     }

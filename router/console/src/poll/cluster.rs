@@ -32,6 +32,7 @@ impl ClusterTracker {
             reachable: node.reachable,
             error: node.error.clone(),
             leased: status.placement.is_some().then_some(node.leased),
+            metadata_problem: node.metadata_problem.clone(),
             draining: node.draining,
             primaries: node.primaries,
             replicas: node.replicas,

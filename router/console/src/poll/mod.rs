@@ -1,11 +1,10 @@
 //! Polls the cluster while at least one page is open. All pages share the snapshots.
 //!
 //! Each poll asks every node for its status. The other sources are asked less often: the metadata store once per
-//! second, loss certificates only after they have changed, and transactions only while a primary reports one in doubt.
+//! second, and transactions only while a primary reports one in doubt. The router follows the loss certificates itself.
 //! No source can delay a poll by more than 300 ms, so the page stays current during an outage.
 
 mod buckets;
-mod certificates;
 pub(crate) mod cluster;
 mod counters;
 pub(crate) mod history;
@@ -15,11 +14,9 @@ mod traffic;
 
 use crate::model::{Cluster, InDoubt, Snapshot};
 use crate::options::ConsoleOptions;
-use certificates::CertificateReader;
 use cluster::ClusterTracker;
 use counters::Counters;
 use fulcrum_common::ClusterMap;
-use fulcrum_common::auth::Caller;
 use fulcrum_common::wire::internal::NodeStatusResponse;
 use fulcrum_common::wire::types::millis;
 use fulcrum_common::wire::v1;
@@ -106,7 +103,6 @@ struct Poller {
     number: u64,
     nodes: BTreeMap<NodeId, Probe<NodeAnswer>>,
     placement: Probe<Option<(v1::status_response::Placement, Vec<v1::status_response::Node>)>>,
-    certificates: CertificateReader,
     in_doubt: Probe<Option<v1::ListInDoubtResponse>>,
     cluster: ClusterTracker,
     slots: SlotTracker,
@@ -127,14 +123,12 @@ impl Poller {
         let until = Instant::now() + wait;
         self.ask_metadata(inspector, map);
         let answers = self.ask_nodes(inspector, map, until).await;
-        self.ask_details(inspector, map, &answers, until).await;
+        self.ask_details(inspector, &answers, until).await;
 
         let mut status = inspector.merge(&view, &answers);
         let metadata = self.add_placement(&mut status);
         let time_ms = inspector.wall_ms();
-        if let Some(report) = self.certificates.last() {
-            self.history.note_certificates(&report.certificates);
-        }
+        self.history.note_certificates(&inspector.certificates(map));
         let certificates = self.history.certificates();
         let groups = self.cluster.groups(map, &status, time_ms);
         let mut keyspaces = cluster::keyspaces(map, &groups, &certificates);
@@ -164,6 +158,7 @@ impl Poller {
             in_doubt: in_doubt.map(|list| transactions(map, list)).unwrap_or_default(),
             lab: options.extension.as_ref().map(|lab| lab.state()).unwrap_or_default(),
             metadata_rollback: status.metadata_rollback,
+            unreadable: status.unreadable_keyspaces.into_iter().map(|one| one.name).collect(),
         }
     }
 
@@ -196,13 +191,8 @@ impl Poller {
         answers
     }
 
-    /// Asks for certificates and transactions, if the answers of the nodes suggest that they have changed.
-    async fn ask_details(&mut self, inspector: &Inspector, map: &ClusterMap, answers: &NodeAnswers, until: Instant) {
-        let (reporter, request) = (inspector.clone(), v1::FailoverReportRequest::default());
-        let report = async move { reporter.failover_report(Caller::anyone(), request).await.ok() };
-        self.certificates
-            .ask(map.version(), inspector.losses_version(), answers, report);
-
+    /// Asks for transactions if a node reports one in doubt, and waits for the slower sources.
+    async fn ask_details(&mut self, inspector: &Inspector, answers: &NodeAnswers, until: Instant) {
         let mut replicas = answers.values().flatten().flat_map(|status| &status.replicas);
         if replicas.any(|replica| replica.in_doubt_ms >= IN_DOUBT_FROM_MS) {
             let inspector = inspector.clone();
@@ -212,7 +202,6 @@ impl Poller {
             self.in_doubt = Probe::default();
         }
         self.placement.wait(until).await;
-        self.certificates.wait(until).await;
         self.in_doubt.wait(until).await;
     }
 

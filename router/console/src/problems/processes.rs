@@ -94,7 +94,30 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
         let effect = "Keyspaces, tokens and placement cannot change until it is repaired.";
         problems.push(Problem::new("metadata-rolled-back", Critical, what, effect).command("fulcrum metadata repair"));
     }
+    let unreadable = view.unreadable.iter().map(|name| {
+        let what = format!("The metadata of {name} is unreadable.");
+        let effect = "All its requests fail, and nodes keep its data. The command names the damaged key.";
+        let problem = Problem::new("keyspace-unreadable", Critical, what, effect);
+        problem.runbook("request-errors").about_keyspace(name)
+    });
+    problems.extend(unreadable.chain(disconnected(view)));
     problems
+}
+
+/// One problem for all nodes without their own connection to a metadata store that answers this router.
+fn disconnected(view: &View<'_>) -> Option<Problem> {
+    let affected = view
+        .snapshot
+        .nodes
+        .iter()
+        .filter(|node| !node.metadata_problem.is_empty());
+    let nodes: Vec<u64> = affected.map(|node| node.id).collect();
+    (view.snapshot.cluster.metadata && !nodes.is_empty()).then(|| {
+        let what = format!("{} cannot reach the metadata store.", names('n', nodes.clone()));
+        let effect = "Groups fail over as usual while another node relays the calls. The command names the relay.";
+        let problem = Problem::new("metadata-disconnected", Warning, what, effect).runbook("metadata-unreachable");
+        Problem { nodes, ..problem }
+    })
 }
 
 pub(super) fn router(view: &View<'_>) -> Vec<Problem> {

@@ -40,6 +40,24 @@ fn a_dead_primary_is_reported_before_its_node_and_the_effect_names_a_missing_sto
 }
 
 #[test]
+fn a_relayed_node_is_a_problem_unless_the_store_is_down() {
+    let mut recording = Recording::healthy();
+    recording.status.nodes[1].metadata_problem = "no connection to etcd (relayed by 127.0.0.1:7401)".to_owned();
+    let mut snapshot = recording.snapshot();
+    assert_eq!(look(&snapshot).1[0].what, "n2 cannot reach the metadata store.");
+    snapshot.cluster.metadata = false;
+    assert_eq!(ids(&snapshot), ["metadata-unreachable"]);
+}
+
+#[test]
+fn an_unreadable_keyspace_is_a_problem_for_the_tokens_that_may_read_it() {
+    let mut snapshot = Recording::healthy().snapshot();
+    snapshot.unreadable = vec!["carts".to_owned()];
+    assert_eq!(look(&snapshot).1[0].what, "The metadata of carts is unreadable.");
+    assert!(find(&View::of(&snapshot, |name| name == "orders")).is_empty());
+}
+
+#[test]
 fn a_dead_backup_reduces_redundancy() {
     let (headline, problems) = look(&Recording::healthy().without_node(3).snapshot());
     assert_eq!(headline, "All 2 groups accept writes, with less redundancy");

@@ -48,6 +48,7 @@ fn status(mode: Mode) -> ClusterStatus {
         groups: vec![group],
         placement: None,
         metadata_rollback: None,
+        unreadable_keyspaces: Vec::new(),
     }
 }
 

@@ -182,9 +182,9 @@ fn an_async_failover_records_what_it_lost() {
         "expected a certificate without diverged entries: {opened:?}"
     );
     world.start(old);
-    assert_eq!(world.nodes[&old].status().certificate_writes, 0);
+    assert_eq!(world.nodes[&old].certificates_version().1, 0);
     world.until_in_sync(3);
-    assert!(world.nodes[&old].status().certificate_writes > 0);
+    assert!(world.nodes[&old].certificates_version().1 > 0);
     let reported = world.nodes[&old].certificates().unwrap();
     let entries: Vec<_> = reported
         .iter()
