@@ -91,11 +91,12 @@ impl LossLedger {
             self.add(*group, losses);
         }
         let copies = self.copies().clone();
-        let is_dropped = |map: &ClusterMap, losses: &GroupLosses| map.keyspace(KeyspaceId(losses.keyspace)).is_none();
         for (group, known) in copies {
+            let keyspace = KeyspaceId(known.keyspace);
+            let is_dropped = |map: &ClusterMap| map.keyspace(keyspace).is_none() && !map.may_be_unreadable(group);
             let (mut losses, revision) = stored.remove(&group).unwrap_or_default();
             // The router's own map can be older than the keyspace.
-            if is_dropped(map, &known) && is_dropped(&*self.store.load_map().await?, &known) {
+            if is_dropped(map) && is_dropped(&*self.store.load_map().await?) {
                 self.store.replace_losses(group, revision, None).await?;
                 self.copies().remove(&group);
             } else if unite(&mut losses, &known) {
@@ -214,7 +215,7 @@ fn extend<T: Clone, I: Ord>(list: &mut Vec<T>, more: &[T], identity: impl Fn(&T)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_common::map::ClusterId;
+    use fulcrum_common::map::{ClusterId, UnreadableKeyspace};
     use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
     use fulcrum_types::{Mode, NodeId};
     use std::sync::Arc;
@@ -273,6 +274,15 @@ mod tests {
         assert_eq!(reported(&store, &older, &[]).await, []);
         assert_eq!(store.losses().await.unwrap().len(), 1, "an old map deletes nothing");
         let dropped = store.drop_keyspace("feed").await.unwrap();
+        let mut unreadable = ClusterMap::clone(&dropped);
+        let keyspace = UnreadableKeyspace {
+            name: "feed".to_owned(),
+            reason: String::new(),
+            groups: Vec::new(),
+        };
+        unreadable.insert_unreadable(map.keyspace_of(GROUP).unwrap().id, keyspace);
+        reported(&store, &unreadable, &[]).await;
+        assert_eq!(store.losses().await.unwrap().len(), 1, "the keyspace may be repaired");
         assert_eq!(reported(&store, &dropped, &[]).await, []);
         assert!(store.losses().await.unwrap().is_empty());
     }
