@@ -48,6 +48,11 @@ pub(crate) fn until<T>(request: &Request<T>, default: Duration) -> Instant {
 }
 
 impl KvService {
+    /// Returns the deadline of a unary call. It also limits how long the call holds memory.
+    fn until<T>(&self, request: &Request<T>) -> Instant {
+        until(request, self.default_deadline).min(Instant::now() + timeout::LONGEST_DEADLINE)
+    }
+
     /// Returns the keyspace with this name in the current view.
     pub(crate) fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, RequestError> {
         requests::keyspace(&self.dispatch.table.view(), name).cloned()
@@ -189,7 +194,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/Get", "Get");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_read(request.options.as_ref());
         self.call(
@@ -204,7 +209,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/Put", "Put");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_seen(request.session.as_ref());
         self.call(
@@ -219,7 +224,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/Delete", "Delete");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_seen(request.session.as_ref());
         self.call(
@@ -234,7 +239,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn increment(&self, request: Request<v1::IncrementRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/Increment", "Increment");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let request = permitted(request)?;
         let seen = map_seen(request.session.as_ref());
         let route = |view: &RoutingView| requests::write_one(view, request, until);
@@ -243,7 +248,7 @@ impl v1::kv_server::Kv for KvService {
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/BatchGet", "BatchGet");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let result = batch::get(self, permitted(request)?, until, span.context()).await;
         end(span, result)
     }
@@ -253,7 +258,7 @@ impl v1::kv_server::Kv for KvService {
         request: Request<v1::BatchWriteRequest>,
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/BatchWrite", "BatchWrite");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let result = batch::write(self, permitted(request)?, until, span.context()).await;
         end(span, result)
     }
@@ -303,7 +308,7 @@ impl v1::kv_server::Kv for KvService {
         request: Request<v1::GetOutcomeRequest>,
     ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
         let span = begin(&request, "fulcrum.v1.Kv/GetOutcome", "GetOutcome");
-        let until = until(&request, self.default_deadline);
+        let until = self.until(&request);
         let request = permitted(request)?;
         let route = |view: &RoutingView| requests::outcome(view, request, until);
         self.call(MapVersion::ZERO, until, span, route, outcome_response).await

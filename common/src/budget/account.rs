@@ -4,6 +4,7 @@
 //! a callback must carry the account along. Work of the server itself has the default account, which never waits.
 
 use super::pools::{Awaits, Call, Charge, ClientConnection, Demand, Pool};
+use crate::limits::LARGE_BYTES;
 use bytes::Bytes;
 use fulcrum_types::{CutOperation, Operation, Query, RequestError, TransactionOperation};
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,7 +12,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// A response may have this size, and `UNRESERVED_PER_KEY` more for each key, without a reservation.
 pub const UNRESERVED_BYTES: usize = 4 * 1024;
-const UNRESERVED_PER_KEY: usize = 1024;
+const UNRESERVED_PER_KEY: usize = 128;
+/// The least size that a guess assumes for the value of a key.
+const GUESS_PER_KEY: usize = 1024;
+/// Memory of a decoded row, without its key and value.
+const ROW_BYTES: usize = 192;
 /// Largest reservation for a response whose size is only a guess.
 const GUESS_MAX: usize = 10 * 1024 * 1024;
 
@@ -33,13 +38,13 @@ struct Inner {
     _message: Account,
 }
 
-/// Bytes that keep a charge alive.
-struct Charged {
+/// Bytes that keep charges alive.
+struct Charged<C> {
     bytes: Bytes,
-    _charge: Charge,
+    _charge: C,
 }
 
-impl AsRef<[u8]> for Charged {
+impl<C> AsRef<[u8]> for Charged<C> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -53,6 +58,12 @@ impl Charge {
             0 => bytes,
             _ => Bytes::from_owner(Charged { bytes, _charge: self }),
         }
+    }
+
+    /// Like [`Self::attach`], for a charge that several buffers share.
+    pub(crate) fn share(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+        let _charge = self.clone();
+        Bytes::from_owner(Charged { bytes, _charge })
     }
 }
 
@@ -78,7 +89,7 @@ impl Account {
     /// Opens the account of a new call.
     #[must_use]
     pub fn open(connection: &Arc<ClientConnection>) -> Self {
-        Self::of(connection.call(), true, Self::default())
+        Self::of(connection.call(0), true, Self::default())
     }
 
     /// Returns an account for the operations of one pipeline message. It charges to the same call.
@@ -91,8 +102,21 @@ impl Account {
     /// Returns the account of a call that arrived in the message of this account.
     #[must_use]
     pub fn for_nested_call(&self) -> Self {
-        let of = |inner: &Arc<Inner>| Self::of(inner.call.connection.call(), true, self.clone());
+        let of = |inner: &Arc<Inner>| {
+            Self::of(
+                inner.call.connection.call(inner.call.class.load(Relaxed)),
+                true,
+                self.clone(),
+            )
+        };
         self.0.as_ref().map(of).unwrap_or_default()
+    }
+
+    /// Sets the class of the call's further charges.
+    pub(crate) fn set_class(&self, class: usize) {
+        if let Some(inner) = &self.0 {
+            inner.call.class.store(class, Relaxed);
+        }
     }
 
     /// Returns the account of the call that is being served.
@@ -208,7 +232,8 @@ impl Account {
         let recent = self.0.as_ref()?.call.connection.recent_bytes.load(Relaxed);
         let shape = Shape::of(operation)?;
         let unreserved = UNRESERVED_BYTES + shape.keys * UNRESERVED_PER_KEY;
-        let guess = (shape.page_bytes + shape.keys.saturating_mul(recent + recent / 2)).min(GUESS_MAX);
+        let guess =
+            (shape.page_bytes + shape.keys.saturating_mul(GUESS_PER_KEY.max(recent + recent / 2))).min(GUESS_MAX);
         let charge = (guess > unreserved).then(|| self.try_reserve_response(guess)).flatten();
         Some(Allowance {
             bytes: charge.as_ref().map_or(unreserved, Charge::bytes),
@@ -243,25 +268,30 @@ struct Shape {
     keys: usize,
     /// Size of a full page. A large last row can exceed it.
     page_bytes: usize,
+    page_rows: usize,
 }
 
 impl Shape {
     fn of(operation: &Operation) -> Option<Self> {
-        let page = |rows: u32, bytes: u32| (1, rows as usize * 192 + bytes as usize * 5 / 4);
-        let (keys, page_bytes) = match operation {
+        let page = |rows: u32, bytes: u32| (1, rows as usize * ROW_BYTES + bytes as usize * 5 / 4, rows as usize);
+        let (keys, page_bytes, page_rows) = match operation {
             Operation::Read(read) => match &read.query {
-                Query::Get { keys, .. } => (keys.len(), 0),
+                Query::Get { keys, .. } => (keys.len(), 0, 0),
                 Query::Scan { limit, max_bytes, .. } | Query::Current { limit, max_bytes, .. } => {
                     page(*limit, *max_bytes)
                 }
                 // Most polls of a watch wait long and find nothing, so they must not reserve a page.
-                Query::Changes(_) => (1, 0),
+                Query::Changes(_) => (1, 0, 0),
             },
-            Operation::Transaction(TransactionOperation::Read { keys, .. }) => (keys.len(), 0),
+            Operation::Transaction(TransactionOperation::Read { keys, .. }) => (keys.len(), 0, 0),
             Operation::Cut(CutOperation::Read { max_bytes, .. }) => page(max_bytes / 64, *max_bytes),
             _ => return None,
         };
-        Some(Self { keys, page_bytes })
+        Some(Self {
+            keys,
+            page_bytes,
+            page_rows,
+        })
     }
 }
 
@@ -290,13 +320,17 @@ impl Allowance {
             let per_key = response.len().saturating_sub(self.shape.page_bytes) / self.shape.keys.max(1);
             recent.store(per_key.max(recent.load(Relaxed) / 8 * 7), Relaxed);
         }
-        match self.charge {
-            _ if response.len() <= UNRESERVED_BYTES => response,
-            None => self.account.charge_response(response),
-            Some(mut charge) => {
-                charge.renew(response.len(), Awaits::Reader);
-                charge.attach(response)
-            }
+        let rows = self.shape.page_rows.min(response.len() / 16);
+        if rows == 0 && response.len() <= UNRESERVED_BYTES {
+            return response;
         }
+        let mut charge = self.charge.unwrap_or_else(|| self.account.take(Pool::Responses, 0));
+        // The call may keep the response while it waits for other groups.
+        charge.renew(response.len() + rows * ROW_BYTES, Awaits::Cluster);
+        // Rows can stay for long, and a slice keeps the whole buffer of the node's stream in memory.
+        charge.attach(match rows > 0 && response.len() < LARGE_BYTES {
+            true => Bytes::copy_from_slice(&response),
+            false => response,
+        })
     }
 }

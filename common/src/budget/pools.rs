@@ -1,20 +1,21 @@
 //! The memory of a server for its clients: three pools, their queues, and the eviction of connections.
 //!
 //! **Waiting.** A reservation waits while its pool is full, or while its call holds half of the pool. The connection
-//! that holds least goes first. A connection that holds less than 128 KiB does not wait.
+//! that holds least goes first. A connection that holds less than 128 KiB does not wait. Neither does a call whose
+//! **class** (method and keyspace) holds little, so that a slow keyspace cannot block the others.
 //!
 //! **Overdraft.** Calls that gather several responses can fill a pool and then wait for each other. One such call at a
 //! time may therefore exceed the pool.
 //!
-//! **Eviction.** Every [`Charge`] has a due time. If a reservation has waited for 0.5 s, the server closes the
-//! connections that hold most overdue bytes. It also closes the largest holders if a pool is far above its limit. Only
-//! closing a connection frees the buffers of the HTTP/2 library.
+//! **Eviction.** A connection is **stalled** if its client is late in sending or reading. If the queue of a pool has
+//! not moved for 0.5 s, the server closes the stalled connections that hold most. It also closes the largest holders if
+//! a pool is far above its limit. Only closing a connection frees the buffers of the HTTP/2 library.
 
 use foldhash::fast::RandomState;
 use futures::task::AtomicWaker;
 use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -35,6 +36,12 @@ const SMALL_BYTES: usize = 128 * 1024;
 const FREED_BYTES: usize = 32 * 1024;
 /// The least that the call with the overdraft may hold. The largest batch needs this much.
 const OVERDRAFT_MIN: usize = 40 * MIB;
+/// Number of counters that the classes share by their hashes.
+const CLASSES: usize = 256;
+/// The largest demand that passes because its class holds little. A put of the largest value needs 2 MiB.
+const CLASS_DEMAND_MAX: usize = 3 * MIB;
+/// Ticks that a client has to send a part of a message, or to read a response.
+const CLIENT_TICKS: u64 = 30;
 
 /// A part of the memory. A request holds memory while it waits for its response, so one pool for both could deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,20 +57,20 @@ pub enum Pool {
 /// What must happen before a [`Charge`] is released. It determines when the bytes are overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaits {
-    /// The client must send the next part of a message. It has 1.5 s.
+    /// The client must send the next part of a message. It has 3 s.
     Sender,
-    /// The client must read the bytes. It has 2 s, and 100 ms more for each MiB.
+    /// The client must read the bytes. It has 3 s, and 100 ms more for each MiB.
     Reader,
-    /// The cluster must answer. It has 5 s, which is the default deadline.
+    /// The cluster must answer. That is no fault of the client, so only the request's deadline limits it.
     Cluster,
 }
 
 impl Awaits {
-    fn ticks(self, bytes: usize) -> u64 {
+    fn due(self, now: u64, bytes: usize) -> u64 {
         match self {
-            Awaits::Sender => 15,
-            Awaits::Reader => 20 + (bytes / MIB) as u64,
-            Awaits::Cluster => 50,
+            Awaits::Sender => now + CLIENT_TICKS,
+            Awaits::Reader => now + CLIENT_TICKS + (bytes / MIB) as u64,
+            Awaits::Cluster => u64::MAX,
         }
     }
 }
@@ -95,6 +102,8 @@ pub(super) struct Call {
     pub(super) connection: Arc<ClientConnection>,
     id: u64,
     held: [AtomicUsize; 3],
+    /// Hash of the method and the keyspace of the latest message.
+    pub(super) class: AtomicUsize,
 }
 
 /// Bytes of a pool that a call holds. Dropping the charge releases them. The default holds nothing.
@@ -105,6 +114,7 @@ pub struct Charge(Option<Held>);
 struct Held {
     call: Arc<Call>,
     pool: Pool,
+    class: usize,
     bytes: usize,
     due: u64,
 }
@@ -134,6 +144,9 @@ type Grants = Vec<(oneshot::Sender<Charge>, Charge)>;
 struct PoolState {
     limit: usize,
     used: usize,
+    by_class: Vec<usize>,
+    /// The tick at which a waiter last found room.
+    moved: u64,
     /// Bytes released since the last search of the queues.
     freed: usize,
     /// The waiters of each call, by the call's id. No queue is empty.
@@ -161,6 +174,10 @@ impl Call {
         self.held[pool as usize].load(Relaxed)
     }
 
+    fn class(&self) -> usize {
+        self.class.load(Relaxed) % CLASSES
+    }
+
     pub(super) fn pools(&self) -> &Pools {
         &self.connection.pools
     }
@@ -171,11 +188,12 @@ impl ClientConnection {
         self.held[pool as usize].load(Relaxed)
     }
 
-    pub(super) fn call(self: &Arc<Self>) -> Arc<Call> {
+    pub(super) fn call(self: &Arc<Self>, class: usize) -> Arc<Call> {
         Arc::new(Call {
             connection: self.clone(),
             id: self.pools.last_id.fetch_add(1, Relaxed),
             held: Default::default(),
+            class: AtomicUsize::new(class),
         })
     }
 
@@ -215,9 +233,12 @@ impl PoolState {
     /// Whether a demand passes however full the pool is.
     fn is_exempt(&self, call: &Arc<Call>, demand: &Demand) -> bool {
         let pool = demand.pool;
-        let is_small = call.connection.held(pool) + demand.bytes <= SMALL_BYTES && self.used < self.ceiling(pool);
+        let is_small = call.connection.held(pool) + demand.bytes <= SMALL_BYTES;
+        let is_rare = demand.bytes <= CLASS_DEMAND_MAX && self.by_class[call.class()] < self.limit / 8;
+        // Exempt demands must not take the pool to its ceiling, where it evicts.
+        let has_margin = self.used + 16 * MIB < self.ceiling(pool);
         let has_overdraft = demand.may_overdraw && std::ptr::eq(self.overdraft.as_ptr(), Arc::as_ptr(call));
-        is_small || (has_overdraft && call.held(pool) < self.overdraft_bytes())
+        ((is_small || is_rare) && has_margin) || (has_overdraft && call.held(pool) < self.overdraft_bytes())
     }
 
     fn heads(&self) -> impl DoubleEndedIterator<Item = &Waiter> {
@@ -225,8 +246,9 @@ impl PoolState {
     }
 
     /// Removes the waiter whose turn it is, if its demand can be met.
-    fn next_waiter(&mut self, pool: Pool) -> Option<Waiter> {
+    fn next_waiter(&mut self, pool: Pool, tick: u64) -> Option<Waiter> {
         let exempt = self.heads().find(|waiter| self.is_exempt(&waiter.call, &waiter.demand));
+        let moved = if exempt.is_some() { self.moved } else { tick };
         let next = exempt.or_else(|| {
             let uncapped = self.heads().filter(|waiter| !self.is_capped(&waiter.call, pool));
             let held = |waiter: &&Waiter| waiter.call.connection.held(pool) / SMALL_BYTES;
@@ -239,7 +261,7 @@ impl PoolState {
             least.filter(|waiter| self.has_room(waiter.demand.bytes))
         });
         let id = next?.call.id;
-        self.prefers_newest = !self.prefers_newest;
+        (self.prefers_newest, self.moved) = (!self.prefers_newest, moved);
         let queue = self.queues.get_mut(&id)?;
         let waiter = queue.pop_front();
         if queue.is_empty() {
@@ -266,8 +288,9 @@ impl State {
         let held = Held {
             call: call.clone(),
             pool: demand.pool,
+            class: call.class(),
             bytes: demand.bytes,
-            due: self.tick + demand.awaits.ticks(demand.bytes),
+            due: demand.awaits.due(self.tick, demand.bytes),
         };
         self.add(&held);
         Charge(Some(held))
@@ -276,6 +299,7 @@ impl State {
     fn add(&mut self, held: &Held) {
         let (connection, at) = (&held.call.connection, held.pool as usize);
         self.pools[at].used += held.bytes;
+        self.pools[at].by_class[held.class] += held.bytes;
         held.call.held[at].fetch_add(held.bytes, Relaxed);
         connection.held[at].fetch_add(held.bytes, Relaxed);
         if held.bytes > 0 {
@@ -287,6 +311,7 @@ impl State {
     fn remove(&mut self, held: &Held) {
         let (connection, at) = (&held.call.connection, held.pool as usize);
         self.pools[at].used -= held.bytes;
+        self.pools[at].by_class[held.class] -= held.bytes;
         held.call.held[at].fetch_sub(held.bytes, Relaxed);
         connection.held[at].fetch_sub(held.bytes, Relaxed);
         if let Entry::Occupied(mut holding) = self.holdings.entry((connection.id, held.pool, held.due)) {
@@ -309,7 +334,7 @@ impl State {
     fn grant(&mut self, pool: Pool) -> Grants {
         self.pools[pool as usize].freed = 0;
         let mut grants = Vec::new();
-        while let Some(waiter) = self.pools[pool as usize].next_waiter(pool) {
+        while let Some(waiter) = self.pools[pool as usize].next_waiter(pool, self.tick) {
             if !waiter.granted.is_closed() {
                 grants.push((waiter.granted, self.charge(&waiter.call, &waiter.demand)));
             }
@@ -317,12 +342,11 @@ impl State {
         grants
     }
 
-    /// The connections that are not evicted yet, with their bytes that are due by `tick`. The largest is first.
-    fn holders(&self, pool: Pool, tick: u64) -> Vec<(usize, Arc<ClientConnection>)> {
+    /// The connections that are not evicted yet, with their bytes. The largest is first.
+    fn holders(&self, pool: Pool) -> Vec<(usize, Arc<ClientConnection>)> {
         let mut by_id = BTreeMap::new();
-        for ((id, of, due), (bytes, connection)) in &self.holdings {
+        for ((id, of, _), (bytes, connection)) in &self.holdings {
             if *of == pool
-                && *due <= tick
                 && let Some(connection) = connection.upgrade().filter(|connection| !connection.is_evicted())
             {
                 by_id.entry(*id).or_insert((0, connection)).0 += bytes;
@@ -338,25 +362,45 @@ impl State {
         let state = &self.pools[pool as usize];
         let ceiling = state.ceiling(pool);
         let holders = match state.used > state.limit {
-            true => self.holders(pool, u64::MAX),
+            true => self.holders(pool),
             false => Vec::new(),
         };
         self.pools[pool as usize].largest = holders.first().map_or(0, |(bytes, _)| *bytes);
         evict(holders, ceiling, SMALL_BYTES, evicted);
     }
 
-    /// Evicts the holders of overdue bytes, if a connection that holds far less is starved.
+    /// The ids of the stalled connections. A call that waits with more than a whole overdraft may never finish, so it
+    /// also counts.
+    fn stalled(&self, pool: Pool) -> BTreeSet<u64> {
+        let state = &self.pools[pool as usize];
+        let is_late = |(_, of, due): &&(u64, Pool, u64)| *of != Pool::Calls && *due <= self.tick;
+        let is_stuck = |waiter: &&Waiter| {
+            waiter.call.held(pool) >= state.overdraft_bytes() && self.tick >= waiter.since + CLIENT_TICKS
+        };
+        let stuck = state.heads().filter(is_stuck).map(|waiter| waiter.call.connection.id);
+        self.holdings
+            .keys()
+            .filter(is_late)
+            .map(|key| key.0)
+            .chain(stuck)
+            .collect()
+    }
+
+    /// Evicts stalled connections, if a connection that holds far less is starved.
     fn evict_overdue(&self, pool: Pool, evicted: &mut Vec<SocketAddr>) {
         let state = &self.pools[pool as usize];
-        let is_starved =
-            |waiter: &&Waiter| self.tick >= waiter.since + STARVED_AFTER && !state.is_capped(&waiter.call, pool);
+        let is_starved = |waiter: &&Waiter| {
+            self.tick >= waiter.since.max(state.moved) + STARVED_AFTER && !state.is_capped(&waiter.call, pool)
+        };
         let starved = state.heads().filter(is_starved);
         let least = match state.queues.values().map(VecDeque::len).sum::<usize>() >= WAITERS_MAX {
             true => Some(0),
             false => starved.map(|waiter| waiter.call.connection.held(pool)).min(),
         };
         if let Some(least) = least {
-            evict(self.holders(pool, self.tick), state.limit / 4, 2 * least, evicted);
+            let (stalled, mut holders) = (self.stalled(pool), self.holders(pool));
+            holders.retain(|(_, connection)| stalled.contains(&connection.id));
+            evict(holders, state.limit / 4, 2 * least, evicted);
         }
     }
 }
@@ -388,6 +432,7 @@ impl Pools {
     pub fn new(memory: usize) -> Arc<Self> {
         let pool = |sixteenths: usize| PoolState {
             limit: memory / 16 * sixteenths,
+            by_class: vec![0; CLASSES],
             ..PoolState::default()
         };
         let state = State {
@@ -505,7 +550,7 @@ impl Charge {
         let mut state = pools.state();
         let freed = held.bytes.saturating_sub(bytes);
         state.remove(held);
-        (held.bytes, held.due) = (bytes, state.tick + awaits.ticks(bytes));
+        (held.bytes, held.due) = (bytes, awaits.due(state.tick, bytes));
         state.add(held);
         let grants = state.freed(held.pool, freed);
         drop(state);

@@ -74,6 +74,29 @@ fn a_client_that_does_not_read_is_evicted_only_when_another_one_starves() {
 }
 
 #[test]
+fn requests_that_wait_for_a_slow_cluster_are_not_evicted_and_block_no_other_class() {
+    let pools = pools();
+    let [first, second, late, other] = [1, 2, 3, 4].map(|port| client(&pools, port));
+    let held = [&first, &second].map(|slow| slow.reserve_response(24 * MIB).now_or_never().unwrap());
+    let reserved = waiting(&late, MIB);
+    assert!(evicted_in(&pools, 600).is_empty());
+    other.set_class(1);
+    assert!(other.reserve_response(2 * MIB).now_or_never().is_some());
+    drop(held);
+    assert!(reserved.now_or_never().is_some());
+}
+
+#[test]
+fn one_unread_response_makes_all_memory_of_its_connection_count() {
+    let pools = pools();
+    let [stalled, starved] = [1, 2].map(|port| client(&pools, port));
+    let _buffered = stalled.reserve_response(48 * MIB).now_or_never().unwrap();
+    let _unread = stalled.take(Pool::Responses, 1000);
+    let _reserved = waiting(&starved, MIB);
+    assert_eq!(evicted_in(&pools, 40), [1]);
+}
+
+#[test]
 fn a_new_client_does_not_wait_behind_all_silent_ones() {
     let pools = pools();
     let silent: Vec<Account> = (0..100).map(|port| client(&pools, port)).collect();

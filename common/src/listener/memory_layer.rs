@@ -22,6 +22,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body as HttpBody, Frame};
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::time::Instant;
 use tonic::Status;
@@ -32,8 +33,8 @@ use tonic::codegen::Service;
 const CALL_BYTES: usize = 8 * 1024;
 /// The layer reserves memory for a message after this much of it has arrived. A bare length therefore holds nothing.
 const FIRST_BYTES: usize = 4 * 1024;
-/// The due time of a message begins again after each part of this size.
-const PART_BYTES: usize = 2 * 1024 * 1024;
+/// The due time of a message begins again after each eighth of it, but at most once for so many bytes.
+const PART_BYTES_MIN: usize = 128 * 1024;
 /// Maximum size of a message to the services that need no token: health and reflection.
 const OPEN_MESSAGE_BYTES: usize = 4 * 1024;
 /// Length of the prefix of a gRPC message: a flag for compression, and the length.
@@ -78,10 +79,10 @@ where
             .headers
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len());
-        match account.admit(CALL_BYTES + headers.sum::<usize>()) {
-            Ok(charge) => account.keep(charge),
+        let call = match account.admit(CALL_BYTES + headers.sum::<usize>()) {
+            Ok(charge) => Arc::new(charge),
             Err(error) => return std::future::ready(Ok(error_to_status(&error).into_http())).boxed(),
-        }
+        };
         let messages = StreamMessages::new(account.clone());
         head.extensions.insert(messages.clone());
         let time = timeout::in_headers(&head.headers).map(timeout::in_time);
@@ -101,7 +102,8 @@ where
         });
         let request = http::Request::from_parts(head, Body::new(StreamBody::new(frames)));
         let response = account.scope(self.inner.call(request));
-        let charge = |response: http::Response<Body>| response.map(|body| Body::new(ChargedBody { body, messages }));
+        let charge =
+            |response: http::Response<Body>| response.map(|body| Body::new(ChargedBody { body, messages, call }));
         response.map(|response| response.map(charge)).boxed()
     }
 }
@@ -134,19 +136,27 @@ impl Intake {
     /// Returns the next message with its prefix.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.unread_window = None;
-        if !self.refill().await? {
+        if (std::mem::replace(&mut self.has_message, true) && !self.is_stream()) || !self.refill().await? {
             return Ok(None);
         }
-        if std::mem::replace(&mut self.has_message, true) && !self.is_stream() {
+        let (framed, mut encoded) = self.receive().await?;
+        // tonic waits for the end of the request, so the client must send that in time too.
+        if !self.is_stream() && self.refill().await? {
             return Err(invalid("this method takes one request; none was applied".into()));
         }
-        let (framed, mut encoded) = self.receive().await?;
         let Some(method) = self.method else {
             self.leave_unread();
             return Ok(Some(framed));
         };
         let measured = method.measure(framed.slice(PREFIX_BYTES..));
         let (message, decoded_bytes) = measured.map_err(|malformed| error_to_status(&malformed.into()))?;
+        if method.is_long_lived {
+            // A watch can stay forever, so other requests must not wait for its memory.
+            let account = &self.messages.account;
+            let charge = account.admit(message.len() + decoded_bytes);
+            account.keep(charge.map_err(|error| error_to_status(&error))?);
+            return Ok(Some(framed));
+        }
         let account = match method.is_pipeline {
             true => self.messages.account.for_message(),
             false => self.messages.account.clone(),
@@ -185,9 +195,12 @@ impl Intake {
             ));
         }
         self.fill(&mut framed, PREFIX_BYTES + length.min(FIRST_BYTES)).await?;
+        let class = self.method.map_or(0, |method| method.class(&framed[PREFIX_BYTES..]));
+        self.messages.account.set_class(class);
         let mut charge = self.reserve(2 * length, false).await?;
         framed.reserve(PREFIX_BYTES + length - framed.len());
-        for part in (PART_BYTES..length).step_by(PART_BYTES) {
+        let step = PART_BYTES_MIN.max(length / 8);
+        for part in (step..length).step_by(step) {
             self.fill(&mut framed, PREFIX_BYTES + part).await?;
             charge.renew(2 * length, Awaits::Sender);
         }
@@ -249,6 +262,8 @@ impl Intake {
 struct ChargedBody {
     body: Body,
     messages: StreamMessages,
+    /// The charge of the open call. An unsent frame keeps the stream and tonic's buffer in memory after the body ends.
+    call: Arc<Charge>,
 }
 
 impl HttpBody for ChargedBody {
@@ -263,7 +278,7 @@ impl HttpBody for ChargedBody {
         let charged = |data| match self.messages.next_response() {
             // The data consists of placeholders.
             Some(message) => message,
-            None => self.messages.account.charge_response(data),
+            None => self.call.share(self.messages.account.charge_response(data)),
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(charged))))
     }

@@ -27,8 +27,9 @@ struct Field {
     message: Option<usize>,
     /// Memory per element. It is 0 unless the field is a list.
     element_bytes: usize,
-    /// Whether the field is a list of numbers, in which one byte can be an element.
-    is_packed: bool,
+    /// Memory per encoded byte. One byte can be an element of a list of numbers, and errors copy texts.
+    expansion: usize,
+    is_keyspace: bool,
 }
 
 struct Schema {
@@ -43,6 +44,8 @@ pub struct Method {
     request: usize,
     /// Whether the client sends a stream of [`Batch`] messages.
     pub is_pipeline: bool,
+    /// Whether the server answers one request with a stream.
+    pub(crate) is_long_lived: bool,
 }
 
 type Descriptors<'a> = BTreeMap<String, &'a DescriptorProto>;
@@ -90,10 +93,16 @@ impl Schema {
             let mut fields = vec![Field::default(); highest.unwrap_or(0) as usize + 1];
             for field in &message.field {
                 let is_list = field.label() == Label::Repeated;
+                let element_bytes = usize::from(is_list) * COPIES * inline_bytes(field, &all, 0);
                 fields[field.number() as usize] = Field {
                     message: index(field.type_name()),
-                    element_bytes: usize::from(is_list) * COPIES * inline_bytes(field, &all, 0),
-                    is_packed: is_list && !matches!(field.r#type(), Type::Bytes | Type::String | Type::Message),
+                    element_bytes,
+                    expansion: match field.r#type() {
+                        Type::Bytes | Type::Message => 0,
+                        Type::String => 2 * COPIES,
+                        _ => element_bytes,
+                    },
+                    is_keyspace: field.name() == "keyspace" && field.r#type() == Type::String,
                 };
             }
             fields
@@ -103,7 +112,13 @@ impl Schema {
             for method in &service.method {
                 let path = format!("/fulcrum.v1.{}/{}", service.name(), method.name());
                 let is_pipeline = method.client_streaming();
-                methods.extend(index(method.input_type()).map(|request| (path, Method { request, is_pipeline })));
+                let is_long_lived = method.server_streaming() && !is_pipeline;
+                let of = |request| Method {
+                    request,
+                    is_pipeline,
+                    is_long_lived,
+                };
+                methods.extend(index(method.input_type()).map(|request| (path, of(request))));
             }
         }
         let messages = all.values().map(fields).collect();
@@ -124,14 +139,31 @@ impl Schema {
             let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
             let content = rest.get(..length)?;
             rest.advance(length);
-            if field.is_packed {
-                *total += length * field.element_bytes;
-            }
+            *total += length * field.expansion;
             if let Some(nested) = field.message {
                 self.measure(nested, content, depth.checked_sub(1)?, total)?;
             }
         }
         Some(())
+    }
+
+    /// Returns the first keyspace that the beginning of a message names.
+    fn keyspace<'a>(&self, message: usize, mut rest: &'a [u8], depth: usize) -> Option<&'a [u8]> {
+        loop {
+            let (number, wire_type) = decode_key(&mut rest).ok()?;
+            if wire_type != WireType::LengthDelimited {
+                skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+                continue;
+            }
+            let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+            let content;
+            (content, rest) = rest.split_at(length.min(rest.len()));
+            let field = self.messages[message].get(number as usize).copied().unwrap_or_default();
+            let nested = || self.keyspace(field.message?, content, depth.checked_sub(1)?);
+            if let Some(name) = field.is_keyspace.then_some(content).or_else(nested) {
+                return Some(name);
+            }
+        }
     }
 }
 
@@ -144,6 +176,12 @@ impl Method {
     #[must_use]
     pub fn at(path: &str) -> Option<Self> {
         SCHEMA.methods.get(path).copied()
+    }
+
+    /// Returns a hash of this method and the keyspace, given the beginning of a request.
+    pub(crate) fn class(self, beginning: &[u8]) -> usize {
+        let keyspace = SCHEMA.keyspace(self.request, beginning, DEPTH_MAX).unwrap_or_default();
+        (xxhash_rust::xxh3::xxh3_64(keyspace) as usize).wrapping_add(self.request)
     }
 
     /// Returns the request to decode, and the memory that its lists will need.
@@ -160,7 +198,7 @@ impl Method {
             ..=MAX_DECODED_BYTES => Ok((request, total)),
             _ if self.is_pipeline => self.empty_large_items(request),
             _ => Err(Malformed(format!(
-                "the lists of the request would need more than {MAX_DECODED_BYTES} bytes of memory; the request was \
+                "the lists and texts of the request would need more than {MAX_DECODED_BYTES} bytes of memory; it was \
                  not applied; a batch has at most {MAX_BATCH_OPS} operations"
             ))),
         }
@@ -227,6 +265,23 @@ mod tests {
         ] {
             assert!(measure(method, element.repeat(400_000)).is_err(), "{method}");
         }
+    }
+
+    #[test]
+    fn the_beginning_of_a_request_determines_its_class_and_a_huge_name_is_rejected() {
+        let put = |keyspace: String| {
+            let value = vec![0; 1000].into();
+            v1::PutRequest {
+                keyspace,
+                value,
+                ..Default::default()
+            }
+            .encode_to_vec()
+        };
+        let class = |encoded: &[u8]| Method::at("/fulcrum.v1.Kv/Put").unwrap().class(encoded);
+        assert_eq!(class(&put("a".into())[..20]), class(&put("a".into())));
+        assert_ne!(class(&put("a".into())[..20]), class(&put("b".into())[..20]));
+        assert!(measure("Kv/Put", put("a".repeat(8 << 20))).is_err());
     }
 
     #[test]

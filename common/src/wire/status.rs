@@ -296,7 +296,8 @@ pub fn error_to_status(error: &RequestError) -> Status {
     let wire = error_to_wire(error);
     // The code and message in the details must match those of the gRPC status. Clients reject details that do not
     // match.
-    let message = error.to_string();
+    let mut message = error.to_string();
+    shorten(&mut message);
     let envelope = RpcStatus {
         code: code.into(),
         message: message.clone(),
@@ -433,6 +434,13 @@ mod tests {
             assert_eq!(envelope.code, i32::from(status.code()), "{error:?}");
             assert_eq!(envelope.message, status.message(), "{error:?}");
         }
+    }
+
+    #[test]
+    fn a_status_that_quotes_a_long_name_fits_into_headers() {
+        let keyspace = "k".repeat(100_000);
+        let status = error_to_status(&RequestError::UnknownKeyspace { keyspace });
+        assert!(status.message().len() + status.details().len() < 5_000);
     }
 
     #[test]
