@@ -6,6 +6,9 @@
 //! The checker also measures the actual staleness: the time from the acknowledgement of the first missed write to the
 //! start of the read.
 //!
+//! A read without a value has only a log position. After a slot move or a restore, versions exceed indices. Such a read
+//! therefore reflects the versions below that of the key's next write in the same group.
+//!
 //! In `async` keyspaces, the checker ignores writes that a failover lost, so missing such a write does not make a read
 //! stale. If a read returned a lost write, the checker treats it as a read at the last index that the old primary's log
 //! shares with the surviving log.
@@ -52,11 +55,22 @@ pub struct Report {
 /// assumes that the group lost no writes.
 #[must_use]
 pub fn check(history: &History, logs: &BTreeMap<GroupId, SurvivingLog>) -> Report {
+    check_with(history, logs, &|_| None)
+}
+
+/// Like [`check`], for a caller that knows in which order the groups owned each key. `first_unseen` returns the lowest
+/// version of a read's key that follows the read's position, in any group.
+#[must_use]
+pub fn check_with(
+    history: &History,
+    logs: &BTreeMap<GroupId, SurvivingLog>,
+    first_unseen: &dyn Fn(&Operation) -> Option<Index>,
+) -> Report {
     let mut report = Report::default();
     let mut samples: BTreeMap<&'static str, Samples> = BTreeMap::new();
     let removals = Removals::of(history);
     for (_, places) in history.by_key() {
-        let checker = KeyChecker::new(history.operations(), &places, logs, &removals);
+        let checker = KeyChecker::new(history.operations(), &places, logs, &removals, first_unseen);
         for &place in &places {
             let operation = &history.operations()[place];
             let Some(level) = operation.read_level() else {
@@ -88,7 +102,10 @@ struct KeyChecker<'a> {
     /// Maps the version and value of each lost write to the last version that the old primary's log shares with the
     /// surviving log.
     lost: BTreeMap<(Index, Option<ValueId>), Index>,
+    /// The versions of the surviving writes, by group and index.
+    by_position: BTreeMap<(GroupId, Index), Index>,
     removals: &'a Removals<'a>,
+    first_unseen: &'a dyn Fn(&Operation) -> Option<Index>,
 }
 
 impl<'a> KeyChecker<'a> {
@@ -97,9 +114,10 @@ impl<'a> KeyChecker<'a> {
         places: &[usize],
         logs: &BTreeMap<GroupId, SurvivingLog>,
         removals: &'a Removals<'a>,
+        first_unseen: &'a dyn Fn(&Operation) -> Option<Index>,
     ) -> Self {
         let mut acks = Vec::new();
-        let mut lost = BTreeMap::new();
+        let (mut lost, mut by_position) = (BTreeMap::new(), BTreeMap::new());
         for &place in places {
             let operation = &operations[place];
             let (Some(version), Some(end)) = (operation.written_version(), operation.returned) else {
@@ -112,7 +130,10 @@ impl<'a> KeyChecker<'a> {
                     let shared = Index(shared.0 + version.0.saturating_sub(index.0));
                     lost.insert((version, operation.call.writes().flatten()), shared);
                 }
-                None => acks.push(SurvivingWrite { version, end, place }),
+                None => {
+                    by_position.extend(operation.position().map(|(group, at)| ((group, at.index), version)));
+                    acks.push(SurvivingWrite { version, end, place });
+                }
             }
         }
         let mut by_version: Vec<(Index, u64)> = acks.iter().map(|a| (a.version, a.end)).collect();
@@ -135,7 +156,9 @@ impl<'a> KeyChecker<'a> {
             by_end,
             by_version,
             lost,
+            by_position,
             removals,
+            first_unseen,
         }
     }
 
@@ -188,11 +211,24 @@ impl<'a> KeyChecker<'a> {
                 Some(self.lost.get(&(version, Some(value))).copied().unwrap_or(version))
             }
             Seen::Absent => {
-                let removed = self.removals.newest_for(read);
-                let applied = read.receipt.as_ref().map_or(Index(u64::MAX), |r| r.position.index);
-                Some(removed.min(applied))
+                let applied = (self.first_unseen)(read).map(Index::prev);
+                let applied = applied.or_else(|| self.applied_version(read));
+                Some(self.removals.newest_for(read).min(applied.unwrap_or(Index(u64::MAX))))
             }
         }
+    }
+
+    /// Returns the newest version that the replica may have applied at the read's position, if the history limits it.
+    fn applied_version(&self, read: &Operation) -> Option<Index> {
+        let (group, at) = read.receipt.as_ref().map(|r| (r.group, r.position.index))?;
+        if self.by_position.is_empty() {
+            return Some(at);
+        }
+        let within = |first, last| self.by_position.range((group, first)..=(group, last)).map(|(_, v)| *v);
+        let next = within(at.next(), Index(u64::MAX)).next()?;
+        // The receipt of a retry names a later entry than the one that gave the write its version.
+        let previous = within(Index::ZERO, at).next_back().unwrap_or_default();
+        Some(next.prev().max(previous).max(at))
     }
 
     /// Returns the earliest acknowledgement time of any write with a version greater than `version`.
@@ -342,6 +378,21 @@ mod tests {
         );
         let unknown = op((20, 0), Call::Delete, Outcome::Unknown);
         assert_eq!(judge([put((0, 10), 1, 5), unknown, read(9)]).violations.len(), 0);
+    }
+
+    #[test]
+    fn a_missing_value_is_judged_by_versions_that_exceed_the_indices() {
+        let writes = [
+            put((0, 10), 1, 1_005).receipt(1, 5),
+            delete((20, 40), 1_006).receipt(1, 6),
+            put((105, 200), 2, 1_009).receipt(1, 9),
+        ];
+        let violations = |index| {
+            let read = get_at(Level::Eventual, (100, 110), Seen::Absent).receipt(1, index);
+            let read = read.with(|r| r.staleness = Some(Duration::ZERO));
+            judge(writes.iter().cloned().chain([read])).violations.len()
+        };
+        assert_eq!([4, 5, 6, 8].map(violations), [1, 1, 0, 0]);
     }
 
     #[test]

@@ -74,8 +74,8 @@ pub fn judge(evidence: &Evidence) -> Result<u64, RunFailure> {
     violations.retain(|violation| !is_loss_at_an_earlier_owner(judged, violation, &logs));
     none(judged, "sessions", violations)?;
     if !beyond {
-        let adjusted = (evidence.joined.as_ref()).map(|joined| joined.with_versions_as_indices(history));
-        let mut violations = staleness::check(adjusted.as_ref().unwrap_or(history), &logs).violations;
+        let first_unseen = |read: &Operation| evidence.joined.as_ref()?.first_unseen(read);
+        let mut violations = staleness::check_with(history, &logs, &first_unseen).violations;
         violations.retain(|violation| survived(history, violation, &logs));
         none(history, "staleness", violations)?;
     }

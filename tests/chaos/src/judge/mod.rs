@@ -19,11 +19,11 @@ use bytes::Bytes;
 use fulcrum_checker::bank::{self, Ledger};
 use fulcrum_checker::durability;
 use fulcrum_checker::receipts::{self, Promise};
-use fulcrum_checker::{History, Operation, Seen, TransactionHistory, Violation};
+use fulcrum_checker::{History, Seen, TransactionHistory, Violation};
 use fulcrum_checker::{epochs, linearizability, serializability, sessions, staleness};
 use fulcrum_cli::evidence::{losses, surviving_logs};
 use fulcrum_client::{Certificate, Client, ClusterStatus, Range};
-use fulcrum_types::{Fsync, Index, Level, Mode};
+use fulcrum_types::{Fsync, Level, Mode};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,7 +142,7 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
         history,
     ));
 
-    let stale = staleness::check(&with_versions_as_indices(history), &logs);
+    let stale = staleness::check(history, &logs);
     let bounded = stale.levels.values().map(|served| served.bounded).sum();
     checks.push(Check::new(
         named("staleness bounds"),
@@ -196,30 +196,6 @@ pub fn keyspace(name: &str, mode: Mode, history: &History, healed: &HealedKeyspa
         checks,
         lost: lost.len(),
     }
-}
-
-/// Prepares a history for the staleness checker, which takes the index of a read without a value as a version. After a
-/// slot move, versions exceed indices. The index therefore becomes the last version before the key's next write in the
-/// same group.
-fn with_versions_as_indices(history: &History) -> History {
-    let mut writes = BTreeMap::new();
-    for one in history.operations() {
-        if let (Some(version), Some((group, at))) = (one.written_version(), one.position()) {
-            writes.insert((&one.key, group, at.index), version);
-        }
-    }
-    let convert = |read: &Operation| {
-        let mut converted = read.clone();
-        if let Some(receipt) = converted.receipt.as_mut().filter(|_| read.seen() == Some(Seen::Absent)) {
-            let at = |index| (&read.key, receipt.group, index);
-            let next = writes
-                .range(at(receipt.position.index.next())..=at(Index(u64::MAX)))
-                .next();
-            receipt.position.index = next.map_or(Index(u64::MAX), |(_, version)| version.prev());
-        }
-        converted
-    };
-    history.operations().iter().map(convert).collect()
 }
 
 /// Checks that the transfers of the bank workload were atomic.

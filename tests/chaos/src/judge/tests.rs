@@ -4,8 +4,8 @@ use super::*;
 use fulcrum_checker::{Call, ClientLog, Facts, Outcome, ValueId};
 use fulcrum_client::{GroupStatus, LostEntry, ReplicaStatus};
 use fulcrum_types::{
-    ClientId, ConfigVersion, DataSize, Epoch, GroupId, LogPosition, MapVersion, Mutation, NodeId, Role, StalenessBasis,
-    WriteOp,
+    ClientId, ConfigVersion, DataSize, Epoch, GroupId, Index, LogPosition, MapVersion, Mutation, NodeId, Role,
+    StalenessBasis, WriteOp,
 };
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use crate::sim::inspect::Inspection;
 use crate::sim::judge::broken;
 use crate::sim::world::{RunFailure, World};
 use bytes::Bytes;
-use fulcrum_checker::{History, Seen, SurvivingLog};
+use fulcrum_checker::{Operation, SurvivingLog};
 use fulcrum_common::ClusterMap;
 use fulcrum_types::{
     Answer, Answered, Change, ChangeKind, GroupId, Index, KeyspaceId, LogPosition, MapVersion, NodeId, Receipt,
@@ -145,23 +145,14 @@ impl JoinedLogs {
         self.replays.iter().map(|(group, replay)| (*group, replay.log.clone()))
     }
 
-    /// Prepares a history for the staleness checker, which takes the index of a read without a value as a version. This
-    /// function replaces that index by the last version before the key's next change.
-    pub(in crate::sim) fn with_versions_as_indices(&self, history: &History) -> History {
-        let operations = history.operations().iter().cloned().map(|mut operation| {
-            let (is_absent, key) = (operation.seen() == Some(Seen::Absent), operation.key.clone());
-            if let Some(receipt) = operation.receipt.as_mut().filter(|_| is_absent)
-                && let Some(of_key) = self.keys.get(&(KEYSPACE, key))
-                && let Some((_, count)) = of_key.locate(receipt.group, receipt.position.index)
-            {
-                let next = of_key.changes[count..]
-                    .iter()
-                    .find_map(|(_, change)| version_of(change));
-                receipt.position.index = Index(next.map_or(u64::MAX, |version| version.0 - 1));
-            }
-            operation
-        });
-        operations.collect()
+    /// Returns the version of the first change of a read's key after the read's position, at any owner.
+    pub(in crate::sim) fn first_unseen(&self, read: &Operation) -> Option<Index> {
+        let (receipt, of_key) = (read.receipt.as_ref()?, self.keys.get(&(KEYSPACE, read.key.clone()))?);
+        let (_, count) = of_key.locate(receipt.group, receipt.position.index)?;
+        let next = of_key.changes[count..]
+            .iter()
+            .find_map(|(_, change)| version_of(change));
+        Some(Index(next.map_or(u64::MAX, |version| version.0)))
     }
 
     fn survived(&self, group: GroupId, position: LogPosition) -> bool {
