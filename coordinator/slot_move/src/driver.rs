@@ -17,7 +17,7 @@ use std::time::Duration;
 pub struct Settings {
     /// Maximum number of slots that are sealed together.
     pub batch_slots: usize,
-    /// Approximate maximum size of a page, in bytes. Only a long pass over the changes exceeds it.
+    /// Approximate maximum size of a page, in bytes. Only long passes and very fast inserts exceed it.
     pub page_bytes: u32,
     /// The throttle never goes below this rate, in bytes per second, so that every move finishes.
     pub min_rate: u64,

@@ -3,7 +3,8 @@
 //! Rates are in bytes of `MovePage::cost` per second. A move runs without a limit while no client writes.
 //!
 //! Keys that clients create make the copy and the purge longer. Their cost is a **credit**, which the move spends in
-//! addition to its rate. Appends would otherwise stay ahead of the move forever.
+//! addition to its rate. Appends would otherwise stay ahead of the move forever. While they arrive faster than
+//! full pages skip them, the pages grow. The groups limit separately how much of a page they copy or delete.
 
 use fulcrum_types::{GroupId, Mono};
 use std::collections::BTreeMap;
@@ -20,6 +21,8 @@ const PAGES_PER_SECOND: u64 = 100;
 const PAGE_MIN: u32 = 40 * 1024;
 /// Limits the burst after a move has waited.
 const CREDIT_MAX: u64 = 16 << 20;
+/// Every page can skip this much, so smaller growth needs no larger pages.
+const GROWTH_MIN: u64 = 128 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Throttle {
@@ -34,6 +37,8 @@ pub(crate) struct Throttle {
     /// The last `MoveAnswer::added` of each group.
     added: BTreeMap<GroupId, u64>,
     credit: u64,
+    /// The cost of a page that overtakes the keys which were created since the previous one.
+    growth: u64,
 }
 
 impl Throttle {
@@ -47,6 +52,7 @@ impl Throttle {
             latest: BTreeMap::new(),
             added: BTreeMap::new(),
             credit: 0,
+            growth: 0,
         }
     }
 
@@ -62,8 +68,10 @@ impl Throttle {
 
     /// Records the `MoveAnswer::added` of a group that the move reads.
     pub(crate) fn observe_added(&mut self, group: GroupId, added: u64) {
-        let growth = added.saturating_sub(self.added.insert(group, added).unwrap_or(added));
-        self.credit = self.credit.saturating_add(growth).min(CREDIT_MAX);
+        let new = added.saturating_sub(self.added.insert(group, added).unwrap_or(added));
+        // Skipping a key costs at most a quarter of what it adds. Doubling avoids a huge page after a wait.
+        self.growth = (new / 3).min(self.growth.max(GROWTH_MIN) * 2);
+        self.credit = self.credit.saturating_add(new).min(CREDIT_MAX.max(self.growth));
     }
 
     /// The current limit, or `None` while no client writes.
@@ -79,10 +87,14 @@ impl Throttle {
         limited.map_or(most, |limited| limited.max(PAGE_MIN)).min(most)
     }
 
-    /// Like [`Self::budget`], for a page of the copy or the purge.
+    /// Like [`Self::budget`], for a page of the copy or the purge. It exceeds `most` under very fast inserts.
     pub(crate) fn budget_with_credit(&self, most: u32) -> u32 {
         let credit = u32::try_from(self.credit).unwrap_or(most);
-        self.budget(most).saturating_add(credit).min(most)
+        let budget = self.budget(most).saturating_add(credit).min(most);
+        match self.growth > GROWTH_MIN {
+            true => budget.max(u32::try_from(self.growth).unwrap_or(u32::MAX)),
+            false => budget,
+        }
     }
 
     /// Returns how long to wait after a page that had this cost and was begun at `began`.
@@ -127,6 +139,26 @@ mod tests {
         assert_eq!(throttle.budget_with_credit(4 << 20), PAGE_MIN + (1 << 20));
         assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::ZERO);
         assert_eq!(throttle.pause_after(now, now, 1 << 20), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn pages_overtake_inserts_of_any_speed_and_only_double_after_a_wait() {
+        let (most, now) = (2 << 20, Mono::default());
+        for per_page in [1_u64 << 20, 16 << 20, 256 << 20] {
+            let mut throttle = Throttle::new(1 << 20);
+            throttle.observe(GroupId(1), Some(Duration::from_millis(1)));
+            let mut behind = 10_u64 << 20;
+            let is_done = |page: u64| {
+                throttle.observe_added(GroupId(1), page * per_page);
+                let budget = throttle.budget_with_credit(most);
+                assert!(page > 3 || budget <= most);
+                throttle.pause_after(now, now, budget);
+                // Skipping a key costs at most a quarter of what it adds.
+                behind = (behind + per_page / 4).saturating_sub(budget.into());
+                behind == 0
+            };
+            assert!((0..100).any(is_done), "{per_page}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use fulcrum_common::budget::{Budget, Share};
 use fulcrum_common::limits::LARGE_BYTES;
 use fulcrum_common::map::ClusterMap;
 use fulcrum_replication::ProposalId;
-use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, RequestError};
+use fulcrum_types::{Answer, Answered, BootId, GroupId, GroupRequest, MapVersion, Mono, RequestError};
 use std::sync::Arc;
 
 /// The bit that is set in the ids of internal proposals, which belong to no request. Request ids count up from 1, so
@@ -96,6 +96,13 @@ impl NodeContext {
     /// Whether a replica may continue in this iteration, after it has `done` some of the work that its `limit` allows.
     pub(crate) fn allows_work(&self, done: usize, limit: usize) -> bool {
         done < WORK_RESERVED || (done < limit && self.work < WORK_PER_ITERATION)
+    }
+
+    /// Whether the disk keeps up well enough for a page of a slot move. A move alone leaves room for client writes.
+    /// While these complete, the throttle limits the move instead, because a flood of them would starve it.
+    pub(crate) fn may_import(&self, now: Mono) -> bool {
+        let (max, has_writes) = (self.settings.staged_bytes_max, self.write_latencies.p90(now).is_some());
+        self.io.store.pending_bytes() <= max / 2 + if has_writes { max } else { 0 }
     }
 
     pub(crate) fn map_version(&self) -> MapVersion {

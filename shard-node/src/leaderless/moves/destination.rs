@@ -85,7 +85,7 @@ impl LeaderlessService {
         page: &MovePage,
         is_copy: bool,
     ) -> Result<Outcome, ReplicaFault> {
-        if node.io.store.pending_bytes() > node.settings.staged_bytes_max / 2 {
+        if !node.may_import(attempt.now.mono) {
             return Ok(Outcome::Done(Err(RequestError::Overloaded)));
         }
         let Content { mut objects, marks } = match content(page.records.clone()) {

@@ -6,23 +6,27 @@ use fulcrum_common::record::{Decoder, Malformed, get_list, get_option, put_bytes
 use fulcrum_replication::leaderless::{Imported, Request, Table};
 use fulcrum_types::{DataId, Dot, Sibling, Slot};
 
-/// The largest budget of a step. With one more object, a page still fits in a message and in a log entry.
-const BUDGET_MAX: u32 = 1 << 20;
+/// The most that one step copies or deletes, whatever its budget. With one more object, a page still fits in a message.
+const TAKEN_MAX: usize = 1 << 20;
 
 /// Counts the work of one step, in the unit of `MovePage::cost`.
 pub(super) struct Budget {
     pub(super) spent: usize,
+    taken: usize,
     limit: usize,
 }
 
 impl Budget {
     pub(super) fn new(limit: u32) -> Self {
-        let limit = limit.min(BUDGET_MAX) as usize;
-        Self { spent: 0, limit }
+        Self {
+            spent: 0,
+            taken: 0,
+            limit: limit as usize,
+        }
     }
 
     pub(super) fn is_used_up(&self) -> bool {
-        self.spent > self.limit
+        self.spent > self.limit || self.taken > TAKEN_MAX
     }
 
     /// Counts a record of this size that the step only reads.
@@ -33,6 +37,7 @@ impl Budget {
     /// Counts an object of this size that the step copies or deletes.
     pub(super) fn take(&mut self, bytes: usize) {
         self.spent += 64 + bytes;
+        self.taken += 64 + bytes;
     }
 }
 

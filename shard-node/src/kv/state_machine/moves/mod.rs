@@ -30,6 +30,9 @@ use fulcrum_common::key::slot_of;
 use fulcrum_types::{MoveId, ReplicatedTime, Slot, SlotSet, Version};
 use ownership::Task;
 
+/// The most that one step copies or deletes, whatever its budget. With one more value, a page still fits in a log entry.
+const STEP_BYTES_MAX: usize = 4 << 20;
+
 /// Estimated work to read and skip a record, in the unit of `MovePage::cost`.
 fn skip_cost(key: &[u8], value: &[u8]) -> usize {
     32 + (key.len() + value.len()) / 8

@@ -7,7 +7,7 @@
 use super::import::MovedRecord;
 use super::listed::{LIST_BUDGET_MIN, Listed, list_start};
 use super::ownership::Task;
-use super::{TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
+use super::{STEP_BYTES_MAX, TOUCHED_PREFIX, skip_cost, touched_end, touched_key};
 use crate::bugs::Bug;
 use crate::kv::state_machine::retry::MovedClient;
 use crate::kv::state_machine::transactions::id_from_key;
@@ -21,8 +21,6 @@ use fulcrum_common::record::{Decoder, Malformed, decode_with};
 use fulcrum_types::{ClientId, Index, MoveId, MovePage, MoveState, Pull, SlotSet, Version};
 use std::ops::ControlFlow;
 
-/// The largest budget of a page. With one more value, a page still fits in a log entry.
-const BUDGET_MAX: u32 = 4 << 20;
 /// Estimated work to import a record, in addition to its size.
 const RECORD_COST: usize = 32;
 
@@ -56,7 +54,7 @@ impl PageBuilder {
     }
 
     fn is_full(&self) -> bool {
-        self.cost() > self.budget
+        self.cost() > self.budget || self.records.len() > STEP_BYTES_MAX
     }
 
     fn push(&mut self, record: &MovedRecord) {
@@ -73,9 +71,8 @@ impl StateMachine {
             Task::Source(outgoing) if id == self.ownership.latest => (outgoing.moving, outgoing.begun.index),
             _ => return Ok(self.move_state(id, self.time(), false)),
         };
-        let budget = budget.min(BUDGET_MAX) as usize;
         let mut page = PageBuilder {
-            budget,
+            budget: budget as usize,
             ..PageBuilder::default()
         };
         let next = match pull {

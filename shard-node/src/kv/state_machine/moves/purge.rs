@@ -3,7 +3,7 @@
 
 use super::listed::LIST_BUDGET_MIN;
 use super::ownership::{PurgeCursor, Task};
-use super::skip_cost;
+use super::{STEP_BYTES_MAX, skip_cost};
 use crate::kv::state_machine::StateMachine;
 use crate::kv::state_machine::value::Summary;
 use crate::storage::{Reader, STATE_PREFIX, Space, StateKind, StorageError, Store, state_key, state_range};
@@ -25,16 +25,17 @@ impl StateMachine {
         };
         let start = state_key(self.group, self.generation, kind, key);
         let (_, end) = state_range(self.group, self.generation, kind);
-        let (mut doomed, mut cost, mut next) = (Vec::new(), 0, None);
+        let (mut doomed, mut doomed_cost, mut cost, mut next) = (Vec::new(), 0, 0, None);
         for record in store.range(Space::State, &start, &end) {
             let (key, value) = record?;
-            if cost > budget {
+            if cost > budget || doomed_cost > STEP_BYTES_MAX {
                 next = Some(Bytes::copy_from_slice(&key[STATE_PREFIX..]));
                 break;
             }
             cost += skip_cost(&key, &value);
             if !in_values || !self.serves(self.slot_of(&key[STATE_PREFIX..])) {
                 cost += DELETE_COST;
+                doomed_cost += DELETE_COST + skip_cost(&key, &value);
                 doomed.push((key, value));
             }
         }

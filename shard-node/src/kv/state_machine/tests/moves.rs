@@ -560,3 +560,22 @@ fn a_source_is_not_swept_while_it_postpones_an_expiry() {
     run.source.write(NOW + 1_000, None, put("x", "2"));
     assert!(is_swept(&mut run, 3));
 }
+
+#[test]
+fn a_large_budget_skips_more_keys_but_copies_no_more_than_fits_in_an_entry() {
+    let (mut source, value) = (Bench::new(Limits::default()), Bytes::from(vec![0; 1 << 20]));
+    for key in (0..40)
+        .map(|n| format!("a{{x}}{n}"))
+        .chain((0..6).map(|n| format!("b{{a}}{n}")))
+    {
+        let op = WriteOp::new(Bytes::from(key), Mutation::put(value.clone()));
+        source.write(NOW, None, op);
+    }
+    let (owned, moving) = (SlotSet::ALL, moving());
+    source.step(MoveStep::Begin { owned, moving });
+    let copy = Pull::Copy { start: Bytes::new() };
+    let Ok(MoveState::Page(page)) = source.machine.pull(&source.store, MOVE, &copy, u32::MAX) else {
+        panic!("no page");
+    };
+    assert_eq!((page.examined, page.keys), (44, 4));
+}
