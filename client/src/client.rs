@@ -113,6 +113,16 @@ impl Client {
         Pipeline::start(self.clone())
     }
 
+    /// Returns the newest time of the cluster's groups, in milliseconds since the Unix epoch. Values expire by the time
+    /// of their group, whatever the local wall clock shows.
+    ///
+    /// # Errors
+    /// See [`Error::action`].
+    pub async fn time_ms(&self) -> Result<u64, Error> {
+        let identity = self.inner.identity(self.inner.until(None)).await?;
+        Ok(identity.time_ms(identity::now()))
+    }
+
     /// Looks up the outcome of a write whose response was lost.
     ///
     /// # Errors

@@ -74,14 +74,18 @@ impl ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// Returns the id of a transaction that begins now. Its begin time is the server's time when it issued the client
-    /// id, plus the local time elapsed since. The client id is renewed every 60 s, so the begin time stays close to the
-    /// servers' time.
+    /// Returns the id of a transaction that begins now.
     pub(crate) fn begin(&self, now: Mono) -> TransactionId {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.last = numbers.last.next();
+        TransactionId::new(self.time_ms(now), self.client, numbers.last)
+    }
+
+    /// The server's time when it issued the client id, plus the local time elapsed since. The client id is renewed
+    /// every 60 s, so the result stays close to the servers' time.
+    pub(crate) fn time_ms(&self, now: Mono) -> u64 {
         let passed = u64::try_from(now.since(self.opened).as_millis()).unwrap_or(u64::MAX);
-        TransactionId::new(self.issued_at_ms.saturating_add(passed), self.client, numbers.last)
+        self.issued_at_ms.saturating_add(passed)
     }
 }
 

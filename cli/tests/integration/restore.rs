@@ -1,7 +1,11 @@
 //! Restores unusual states with the real binary, and checks that versions never go back.
 
 use crate::support::{DevProcess, fulcrum, text};
+use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_common::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use fulcrum_local_cluster::{LocalCluster, LocalClusterOptions};
+use fulcrum_types::{Now, Version};
+use std::sync::Arc;
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -69,6 +73,37 @@ fn versions_rise_across_restores_and_drops() {
         run(&format!("backup restore {backup} --as locks={target}"));
         check(target);
     }
+}
+
+/// A wall clock that is 2 h behind the clock of the commands.
+struct Behind;
+
+impl Clock for Behind {
+    fn now(&self) -> Now {
+        let now = SystemClock.now();
+        let wall_ms = now.wall_ms - 7_200_000;
+        Now { wall_ms, ..now }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fast_clock_of_the_command_drops_no_value_and_raises_no_version() {
+    let cluster = LocalCluster::start_with_clock(LocalClusterOptions::default(), Arc::new(Behind));
+    let (cluster, folder) = (cluster.await.unwrap(), tempfile::tempdir().unwrap());
+    let run = |line: &str| {
+        let output = fulcrum(&cluster.router_address().to_string(), &words(line), b"");
+        assert!(output.status.success(), "{line}: {output:?}");
+        serde_json::from_slice(&output.stdout).unwrap_or(serde_json::Value::Null)
+    };
+    let backup = folder.path().join("backup").display().to_string();
+    run("keyspace create a --groups 1");
+    run("put a k v --ttl 1h --deadline 30s");
+    run(&format!("backup create {backup}"));
+    run(&format!("backup restore {backup} --as a=b"));
+    let (saved, restored) = (run("get a k -o json"), run("get b k -o json"));
+    assert_eq!(restored["expires_at_ms"], saved["expires_at_ms"]);
+    // A keyspace that is dropped and created again starts at the cluster's time.
+    assert!(restored["version"].as_u64().unwrap() < Version::bound_at(Behind.now().wall_ms + 60_000).0);
 }
 
 #[test]

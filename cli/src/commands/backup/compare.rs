@@ -13,8 +13,7 @@ use crate::exit::CliError;
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of};
 use bytes::Bytes;
-use fulcrum_client::{Keyspace, Versioned};
-use fulcrum_common::clock::{Clock, SystemClock};
+use fulcrum_client::{Client, Keyspace, Versioned};
 use futures::{TryStreamExt, stream};
 use serde_json::{Value, json};
 use std::cmp::Ordering;
@@ -106,10 +105,11 @@ impl Differences {
 pub(super) async fn compare(
     folder: &Path,
     entry: &KeyspaceEntry,
-    name: &str,
+    client: &Client,
     keyspace: &Keyspace,
     began_ms: u64,
 ) -> Result<Differences, CliError> {
+    let name = keyspace.name();
     let damaged = |why: String| CliError::file(format!("cannot compare '{name}' with its backup"), why);
     let refused =
         |error: fulcrum_client::Error| CliError::client(format!("cannot read keyspace '{name}' back"), &error);
@@ -134,7 +134,7 @@ pub(super) async fn compare(
         };
         match (&expected, &found) {
             (Some(record), _) if order == Ordering::Less => {
-                differences.only_in_backup(record, SystemClock.now().wall_ms);
+                differences.only_in_backup(record, client.time_ms().await.map_err(refused)?);
             }
             (_, Some(row)) if order == Ordering::Greater => differences.only_in_keyspace(&row.key),
             (Some(record), Some(row)) if record.is_over(began_ms) => differences.only_in_keyspace(&row.key),

@@ -17,7 +17,7 @@ use crate::exit::{CliError, Exit};
 use crate::loader::{BatchAttempt, LoadOptions, LoadResult, LoadedValues, NumberedRecord, load};
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of, rate, span};
-use fulcrum_client::{Admin, Keyspace, Range, Session};
+use fulcrum_client::{Admin, Client, Keyspace, Range, Session};
 use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_common::keyspace::KeyspaceOptions;
 use fulcrum_common::limits::MAX_VALUE_BYTES;
@@ -115,7 +115,7 @@ async fn restore_all(context: &Context, args: &BackupRestoreArgs, stage: &RefCel
         // keyspace's default level.
         let session = Session::new();
         let keyspace = client.keyspace(name.as_str()).in_session(&session).at(Level::Session);
-        match restore(args, &manifest, entry, &keyspace, &options, stage).await {
+        match restore(args, &client, entry, &keyspace, &options, stage).await {
             Ok(result) => restored.push(result),
             Err(failure) => failures.push(failure),
         }
@@ -266,7 +266,7 @@ async fn must_be_empty(keyspace: &Keyspace, name: &str) -> Result<(), CliError> 
 
 async fn restore(
     args: &BackupRestoreArgs,
-    manifest: &Manifest,
+    client: &Client,
     entry: &KeyspaceEntry,
     keyspace: &Keyspace,
     options: &KeyspaceOptions,
@@ -274,13 +274,17 @@ async fn restore(
 ) -> Result<RestoreResult, CliError> {
     let (name, began) = (keyspace.name(), SystemClock.now());
     stage.replace(RestoreStage::Writing(name.to_owned()));
+    let now_ms = client.time_ms().await;
+    let now_ms = now_ms.map_err(|error| CliError::client(format!("keyspace '{name}' is not restored"), &error))?;
+    // Either time can be ahead of the target's groups. They expire a value themselves if it is written needlessly.
+    let expired_ms = now_ms.min(began.wall_ms);
     if options.mode.is_ordered() {
-        let floor = versions::floor(manifest, entry, began.wall_ms);
+        let floor = versions::floor(entry, now_ms);
         let raised = versions::raise(keyspace, options.partitioning(), floor).await;
         let what = format!("keyspace '{name}' is not restored, because its versions could not be raised");
         raised.map_err(|error| CliError::client(what, &error).remedy("repeat the command with --over-existing"))?;
     }
-    let (loaded, over) = write(args, entry, name, keyspace, LoadedValues::of(options)).await?;
+    let (loaded, over) = write(args, entry, keyspace, LoadedValues::of(options), expired_ms).await?;
     if let Some(first) = loaded.refused.first() {
         let what = format!(
             "keyspace '{name}' is only partly restored: {} could not be written",
@@ -293,7 +297,7 @@ async fn restore(
     stage.replace(RestoreStage::ReadingBack(name.to_owned()));
     let differences = match args.no_verify {
         true => None,
-        false => Some(compare(&args.directory, entry, name, keyspace, began.wall_ms).await?),
+        false => Some(compare(&args.directory, entry, client, keyspace, expired_ms).await?),
     };
     Ok(RestoreResult {
         name: name.to_owned(),
@@ -307,13 +311,14 @@ async fn restore(
 async fn write(
     args: &BackupRestoreArgs,
     entry: &KeyspaceEntry,
-    name: &str,
     keyspace: &Keyspace,
     values: LoadedValues,
+    expired_ms: u64,
 ) -> Result<(LoadResult, u64), CliError> {
+    let name = keyspace.name();
     let (sender, source) = mpsc::channel(READ_AHEAD);
     let files = files(&args.directory, entry);
-    let reading = tokio::task::spawn_blocking(move || read(files, &sender));
+    let reading = tokio::task::spawn_blocking(move || read(files, expired_ms, &sender));
     let progress = Arc::new(ProgressDisplay::start(&format!("restore '{name}'"), Some(entry.keys)));
     let shown = Arc::clone(&progress);
     let observe = move |attempt: &BatchAttempt<'_>| {
@@ -353,18 +358,21 @@ pub(super) fn files(folder: &Path, entry: &KeyspaceEntry) -> Vec<Vec<(PathBuf, u
     entry.groups.iter().map(of_group).collect()
 }
 
-/// Reads all records and sends them to the loader. Stops early if the loader has stopped. Returns the number of expired
-/// records, which it skips.
-fn read(files: Vec<Vec<(PathBuf, u64, u32)>>, sender: &mpsc::Sender<NumberedRecord>) -> Result<u64, String> {
+/// Reads all records and sends them to the loader. Stops early if the loader has stopped. Skips the records that had
+/// expired at `expired_ms`, and returns their number.
+fn read(
+    files: Vec<Vec<(PathBuf, u64, u32)>>,
+    expired_ms: u64,
+    sender: &mpsc::Sender<NumberedRecord>,
+) -> Result<u64, String> {
     let (mut line, mut over) = (0, 0);
     for (path, group, number) in files.into_iter().flatten() {
         let damaged = |damage| format!("{}: {damage}", path.display());
         let mut file = DataFile::open(&path, group, number).map_err(damaged)?;
         while let Some(block) = file.next_block().map_err(damaged)? {
-            let now_ms = SystemClock.now().wall_ms;
             for record in block {
                 line += 1;
-                if record.is_over(now_ms) {
+                if record.is_over(expired_ms) {
                     over += 1;
                     continue;
                 }

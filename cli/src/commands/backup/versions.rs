@@ -3,7 +3,6 @@
 //! Clients use versions as fencing tokens, and the source may have issued more of them after the backup. A restore
 //! therefore starts above every version that the source can have reached by now.
 
-use crate::backup::Manifest;
 use crate::backup::manifest::KeyspaceEntry;
 use bytes::Bytes;
 use fulcrum_client::{Error, Keyspace};
@@ -11,13 +10,13 @@ use fulcrum_common::key::{Partitioning, slot_of};
 use fulcrum_types::{Condition, Mutation, SLOTS, Version, WriteOp};
 use std::collections::BTreeMap;
 
-/// Returns a version that the source has not reached at `now_ms`.
-pub(super) fn floor(manifest: &Manifest, entry: &KeyspaceEntry, now_ms: u64) -> Version {
-    // The saved versions are above the bound of the time if the source's clock was ahead, or if this one is behind.
+/// Returns a version that the source has not reached at the cluster's time `now_ms`.
+pub(super) fn floor(entry: &KeyspaceEntry, now_ms: u64) -> Version {
+    // The saved versions are above the bound of the time if the source's clocks were ahead of this cluster's.
     let saved = entry.groups.iter().map(|group| group.highest_version).max();
-    let since = Version::bound_at(now_ms.saturating_sub(manifest.ended_at_ms));
-    let bound = Version::bound_at(now_ms.max(manifest.ended_at_ms));
-    bound.max(Version(saved.unwrap_or(0).saturating_add(since.0)))
+    let cut_ms = entry.groups.iter().map(|group| group.time_ms).max().unwrap_or(now_ms);
+    let since = Version::bound_at(now_ms.saturating_sub(cut_ms));
+    Version::bound_at(now_ms.max(cut_ms)).max(Version(saved.unwrap_or(0).saturating_add(since.0)))
 }
 
 /// Gives all later writes of an ordered keyspace versions above `floor`, even in groups without a restored key.
