@@ -44,12 +44,20 @@ pub struct LostKey {
     pub writes: Vec<LostWrite>,
 }
 
-/// Returns the keys with lost writes in a certificate. The list is empty if the extent of the loss is unknown.
+/// Returns the position that the listed entries follow. `None` if the certificate lists none, or lacks the first ones.
+/// The entries after such a gap may depend on the missing ones.
+#[must_use]
+pub fn replay_start(certificate: &Certificate) -> Option<LogPosition> {
+    let first = certificate.entries.iter().map(|entry| entry.position.index).min();
+    certificate.common.filter(|common| first == Some(common.index.next()))
+}
+
+/// Returns the keys with lost writes in a certificate. The list is empty without a [`replay_start`].
 ///
 /// Writes that were certainly never acknowledged are included only if `unacknowledged` is true.
 #[must_use]
 pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey> {
-    let Some(common) = certificate.common.filter(|_| certificate.extent_known) else {
+    let Some(common) = replay_start(certificate) else {
         return Vec::new();
     };
     // A base that is too low is safe: more keys then count as written since the failover.
@@ -95,8 +103,8 @@ pub enum ReplayAction {
     Put {
         /// The value.
         value: Bytes,
-        /// Remaining time to live.
-        ttl: Option<Duration>,
+        /// The expiry time, or 0. It can have passed: only the group knows its time.
+        expires_at_ms: u64,
     },
     /// Delete the key, if it is unchanged since the lost and the surviving history diverged.
     Delete,
@@ -112,7 +120,7 @@ pub enum ReplayAction {
 impl LostKey {
     /// Applies the lost writes to the current value and returns what to do with the key.
     ///
-    /// `tombstones` is how long the keyspace keeps tombstones.
+    /// `now_ms` is the cluster's time. `tombstones` is how long the keyspace keeps tombstones.
     #[must_use]
     pub fn action(&self, present: Option<&Versioned>, now_ms: u64, tombstones: Duration) -> ReplayAction {
         if present.is_some_and(|value| value.version > self.common) {
@@ -120,11 +128,11 @@ impl LostKey {
         }
         let before = present.cloned();
         let after = self.writes.iter().fold(before.clone(), done);
-        let action = match visible(after, now_ms) {
+        let action = match after {
             after if after == before => return ReplayAction::Same,
             None => ReplayAction::Delete,
             Some(value) => ReplayAction::Put {
-                ttl: (value.expires_at_ms != 0).then(|| Duration::from_millis(value.expires_at_ms - now_ms)),
+                expires_at_ms: value.expires_at_ms,
                 value: value.value,
             },
         };
@@ -269,7 +277,7 @@ mod tests {
     fn becomes(value: &'static str) -> ReplayAction {
         ReplayAction::Put {
             value: value.into(),
-            ttl: None,
+            expires_at_ms: 0,
         }
     }
 
@@ -333,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_were_deleted_or_have_expired_are_deleted() {
+    fn lost_deletes_and_expiry_times_are_restored() {
         let old = value("old", 7);
         let delete = || op(Condition::None, Mutation::Delete);
         assert_eq!(action(vec![(None, delete())], Some(&old), 5000), ReplayAction::Delete);
@@ -341,11 +349,14 @@ mod tests {
         let short = || op(Condition::None, set("x", Some(Duration::from_secs(10))));
         let left = ReplayAction::Put {
             value: "x".into(),
-            ttl: Some(Duration::from_secs(6)),
+            expires_at_ms: 11_000,
         };
         assert_eq!(action(vec![(None, short())], Some(&old), 5000), left);
-        assert_eq!(action(vec![(None, short())], Some(&old), 11_000), ReplayAction::Delete);
-        assert_eq!(action(vec![(None, short())], None, 11_000), ReplayAction::Same);
+        assert_eq!(
+            action(vec![(None, short())], None, 12_000),
+            left,
+            "the group judges expiry"
+        );
     }
 
     #[test]
@@ -360,13 +371,15 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_writes_need_an_option_and_losses_of_unknown_extent_are_skipped() {
+    fn unacknowledged_writes_need_an_option_and_only_entries_without_a_gap_are_replayed() {
         let mut lost = certificate(vec![(None, vec![put("a")]), (None, vec![put("b")])]);
         lost.entries[1].acknowledged = false;
         let action = |lost: &Certificate, all| lost_keys(lost, all)[0].action(None, 5000, MINUTE);
         assert_eq!(action(&lost, false), becomes("a"));
         assert_eq!(action(&lost, true), becomes("b"));
         lost.extent_known = false;
+        assert_eq!(action(&lost, true), becomes("b"));
+        lost.entries.remove(0);
         assert!(lost_keys(&lost, true).is_empty());
     }
 }

@@ -231,7 +231,7 @@ pub struct Certificate {
     pub acknowledged_lost: u64,
     /// Number of lost writes that were certainly not acknowledged.
     pub never_acknowledged: u64,
-    /// Last log position that the lost and the surviving history have in common. `None` unless `extent_known` is true.
+    /// Last log position that the lost and the surviving history have in common. `None` until a replica reports.
     pub common: Option<LogPosition>,
     /// Add this number to the index of `common` or of a lost entry to get its version. 0 unless the group had adopted
     /// slots. It can be too low if neither the old nor the new primary still has a replica of the group.

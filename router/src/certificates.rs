@@ -10,6 +10,7 @@
 //! - A loss record from any other replica covers only that replica's log, so it may be incomplete. It is added to the
 //!   next epoch's certificate if that certificate's loss is not fully known yet. This rule also applies to a primary's
 //!   record that no certificate needs.
+//! - A primary on an undetected old disk reports too little. A record that reaches beyond its log replaces its record.
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
@@ -80,7 +81,28 @@ impl GroupReport {
         }
     }
 
+    /// Gives the rank of a primary's record to each record that lists writes beyond the end of that primary's log.
+    fn correct_primaries(&mut self) {
+        let reach = |record: &Certificate| {
+            let entries = record.acknowledged_lost.saturating_add(record.never_acknowledged);
+            let end = record.common.unwrap_or_default().index.saturating_add(entries);
+            (end, record.acknowledged_lost)
+        };
+        let mut primaries = BTreeMap::new();
+        for record in self.records.iter().filter(|record| record.extent_known) {
+            let known = primaries.entry((record.old_epoch, record.new_epoch)).or_default();
+            *known = reach(record).max(*known);
+        }
+        for record in &mut self.records {
+            if let Some(known) = primaries.get(&(record.old_epoch, record.new_epoch)) {
+                let (end, lost) = reach(record);
+                record.extent_known |= end > known.0 && lost > known.1;
+            }
+        }
+    }
+
     fn whole(mut self) -> Vec<Certificate> {
+        self.correct_primaries();
         for (new, certificate) in &mut self.opened {
             certificate.extent_known = self.reports.extent_known(*new);
             certificate.common = certificate.promotion.filter(|_| certificate.extent_known);
@@ -145,7 +167,6 @@ fn fill(certificate: &mut Certificate, record: Certificate) {
         new_epoch: certificate.new_epoch,
         promotion: certificate.promotion,
         extent_known: known,
-        common: record.common.filter(|_| known),
         ..record
     };
 }
@@ -272,15 +293,34 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_corrects_a_primary_whose_old_disk_lacks_the_lost_writes() {
+        let after = |index, record| Certificate {
+            common: Some(LogPosition { epoch: 1, index }),
+            ..record
+        };
+        let backup = after(5, record(1, 2, false, 3));
+        for primary in [after(4, record(1, 2, true, 0)), after(5, record(1, 2, true, 2))] {
+            let restart = [primary, backup.clone()];
+            assert_eq!(whole(&restart, &[]), [(2, true, 3)]);
+            assert_eq!(whole(&[&restart[..], &[opening(2)]].concat(), &[]), [(2, true, 3)]);
+        }
+        let intact = Certificate {
+            never_acknowledged: 2,
+            ..after(5, record(1, 2, true, 1))
+        };
+        assert_eq!(whole(&[opening(2), intact, backup], &[]), [(2, true, 1)]);
+    }
+
+    #[test]
     fn a_report_by_a_backup_leaves_the_extent_unknown() {
         let backup = record(1, 2, false, 2);
         assert_eq!(whole(&[opening(2), backup.clone()], &[]), [(2, false, 2)]);
         let both = [opening(2), backup.clone(), record(1, 2, true, 3)];
         assert_eq!(whole(&both, &[]), [(2, true, 3)]);
-        assert_eq!(
-            whole(&[backup, record(1, 2, true, 0)], &[]),
-            [],
-            "a planned transfer loses nothing"
-        );
+        let intact = Certificate {
+            common: Some(LogPosition { epoch: 1, index: 5 }),
+            ..record(1, 2, true, 0)
+        };
+        assert_eq!(whole(&[backup, intact], &[]), [], "a planned transfer loses nothing");
     }
 }

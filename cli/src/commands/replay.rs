@@ -7,9 +7,8 @@ use crate::context::{CommandResult, Context, note, print};
 use crate::exit::{CliError, Exit};
 use crate::progress::ProgressDisplay;
 use crate::render::{count, number_of, visible};
-use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys};
+use crate::replay::{LostKey, LostWrite, ReplayAction, lost_keys, replay_start};
 use fulcrum_client::{Certificate, Client, Error, Keyspace, Outcome, UnfinishedWrite};
-use fulcrum_common::clock::{Clock, SystemClock};
 use fulcrum_types::{Condition, GroupId, Level};
 use futures::{StreamExt, stream};
 use serde_json::json;
@@ -58,8 +57,7 @@ pub async fn run(context: &Context, args: &ReplayArgs) -> CommandResult {
             if !args.yes || !is_open(&certificate) {
                 continue;
             }
-            let had_entries = certificate.extent_known && !certificate.entries.is_empty();
-            if !had_entries || tally.unsettled() > unsettled {
+            if replay_start(&certificate).is_none() || tally.unsettled() > unsettled {
                 note(&format!(
                     "the loss of {group} in epoch {0} stays open; to accept it, run \
                      `fulcrum failover dismiss {group} --epoch {0}`",
@@ -184,7 +182,7 @@ async fn of_group(
         .collect();
     if !unknown.is_empty() {
         note(&format!(
-            "writes lost in the failover to epoch {} are unknown until the old primary returns: start that node",
+            "the failover to epoch {} may have lost more writes than are listed; start the old primary if you can",
             unknown.join(", ")
         ));
     }
@@ -248,7 +246,7 @@ impl ReplayJob<'_> {
 
     async fn settle(&self, lost: &LostKey) -> Result<KeyOutcome, Error> {
         let present = self.keyspace.get(&lost.key).at(FRESH).await?.value;
-        let now_ms = SystemClock.now().wall_ms;
+        let now_ms = self.client.time_ms().await?;
         let action = match lost.action(present.as_ref(), now_ms, self.tombstones) {
             ReplayAction::Absent(_) if !self.args.absent => return Ok(KeyOutcome::Absent),
             ReplayAction::Absent(action) => *action,
@@ -258,11 +256,11 @@ impl ReplayJob<'_> {
             ReplayAction::Same | ReplayAction::Absent(_) => return Ok(KeyOutcome::Same),
             ReplayAction::WrittenSince => return Ok(KeyOutcome::WrittenSince),
             ReplayAction::Delete => (self.keyspace.delete(&lost.key), KeyOutcome::Deleted),
-            ReplayAction::Put { value, ttl } => {
+            ReplayAction::Put { value, expires_at_ms } => {
                 let put = self.keyspace.put(&lost.key, value);
-                let put = match ttl {
-                    Some(ttl) => put.expires_in(ttl),
-                    None => put,
+                let put = match expires_at_ms {
+                    0 => put,
+                    _ => put.expires_at_ms(expires_at_ms),
                 };
                 (put, KeyOutcome::Put)
             }
