@@ -150,8 +150,8 @@ pub struct KeyspaceOptions {
     pub tombstone_retention: Duration,
     /// Heartbeat, lease and grace.
     pub timing: Timing,
-    /// In `sync`, `raft` and `paxos`: a restarted replica takes part in an election only after enough other members
-    /// have reported their logs. One older copy of a disk then loses no acknowledged write.
+    /// A restarted replica takes part in an election, or in a `leaderless` read, only after enough other members
+    /// have answered. One older copy of a disk then loses no acknowledged write.
     pub wait_after_restart: bool,
     /// In `leaderless`: what happens to concurrent writes of one key.
     pub conflicts: Conflicts,
@@ -249,10 +249,6 @@ impl KeyspaceOptions {
             self.validate_voting()?;
         }
         self.validate_leaderless()?;
-        if self.wait_after_restart && !self.mode.is_ordered() {
-            let reason = "a leaderless keyspace has no elections; omit wait_after_restart";
-            return Err(contradiction("mode = leaderless", "wait_after_restart = true", reason));
-        }
         if self.delimiter.is_some_and(|c| !c.is_ascii_graphic()) {
             return Err(value("delimiter", "use one visible ASCII character"));
         }

@@ -135,7 +135,7 @@ pub struct KeyspaceCreateArgs {
     /// How long a backup waits without a heartbeat before it may take over [default: 1300ms]
     #[arg(long, value_parser = positive, value_name = "TIME")]
     pub grace: Option<Duration>,
-    /// Sync, raft and paxos keyspaces: a restarted replica takes part in an election only after the other members have
+    /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have
     /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
     /// [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
@@ -160,7 +160,7 @@ pub struct KeyspaceAlterArgs {
     /// Minimum number of in-sync replicas required to accept a write. Always a majority in raft and paxos keyspaces
     #[arg(long, group = "change", value_name = "N")]
     pub min_in_sync: Option<u32>,
-    /// Sync, raft and paxos keyspaces: a restarted replica takes part in an election only after the other members have
+    /// A restarted replica takes part in an election, or in a leaderless read, only after the other members have
     /// answered. One older copy of a disk then loses no write, but a restart can stop a group while a member is down
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub wait_after_restart: Option<bool>,

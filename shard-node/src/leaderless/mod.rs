@@ -70,6 +70,8 @@ pub(crate) struct LeaderlessService {
     reported: Option<Counts>,
     next_check: Mono,
     disk_healthy: bool,
+    /// The node has not compared its disk version with the metadata store yet.
+    is_disk_unchecked: bool,
     /// The node is about to stop.
     is_stopping: bool,
 }
@@ -82,9 +84,11 @@ impl LeaderlessService {
         opened: OpenedGroup,
         keyspace: Arc<Keyspace>,
         start: Start,
+        is_disk_unchecked: bool,
     ) -> Result<Self, ReplicaFault> {
         let (id, storage) = (opened.storage.group(), opened.storage);
-        let options = node.settings.leaderless_options(id, &keyspace);
+        let mut options = node.settings.leaderless_options(id, &keyspace);
+        options.wait_after_restart |= is_disk_unchecked;
         let membership = Membership::new(start.data, opened.hard_state.unwrap_or_default().configuration);
         let mut records = Records::new(id, storage.generation(), node.cache_share);
         let core = records.with(&mut node.io.store, &keyspace, |store| {
@@ -111,6 +115,7 @@ impl LeaderlessService {
             reported: None,
             next_check: now.mono,
             disk_healthy: true,
+            is_disk_unchecked,
             is_stopping: false,
         };
         #[cfg(feature = "planted-bugs")]
@@ -139,7 +144,8 @@ impl LeaderlessService {
 
     fn check(&mut self, node: &mut NodeContext, now: Now) -> Result<(), ReplicaFault> {
         self.next_check = now.mono + CHECK_EVERY;
-        let options = node.settings.leaderless_options(self.id, &self.keyspace);
+        let mut options = node.settings.leaderless_options(self.id, &self.keyspace);
+        options.wait_after_restart |= self.is_disk_unchecked;
         if options != self.options {
             self.options = options.clone();
             self.step(node, now, Input::Alter(Box::new(options)))?;
@@ -188,6 +194,8 @@ impl LeaderlessService {
         match input {
             Control::Configuration { configuration } => self.adopt(node, now, configuration)?,
             Control::CasOutcome { attempt, outcome } => self.admission_ended(node, now, attempt, outcome)?,
+            // The node opens the replica again if the disk is an older copy.
+            Control::DiskChecked { reverted } => self.is_disk_unchecked &= reverted,
             Control::Leave => self.is_stopping = true,
             _ => {}
         }

@@ -105,8 +105,9 @@ impl Opener<'_> {
             let start = Start {
                 data: self.data_id(node, group, &opened, &keyspace),
                 entropy: (self.entropy)(),
+                dropped_tail: dropped_tail(&node.io.store)?,
             };
-            let service = LeaderlessService::open(node, now, opened, keyspace, start)?;
+            let service = LeaderlessService::open(node, now, opened, keyspace, start, self.unchecked)?;
             return Ok(HostedReplica::Leaderless(Box::new(service)));
         }
         let machine = open_machine(node, group, opened.storage.generation(), &keyspace)?;

@@ -118,6 +118,7 @@ impl NodeSettings {
             write_quorum: choices.write_quorum as usize,
             read_quorum: choices.read_quorum as usize,
             drift_ppm: RATE_DRIFT_PPM,
+            wait_after_restart: choices.wait_after_restart,
             remember_for: choices.idempotency_retention.max(self.leaderless.remember_for),
             ..self.leaderless.clone()
         }

@@ -130,6 +130,7 @@ impl World {
     /// A machine loses power and some of its unsynced data. It restarts later.
     pub fn power_off(&mut self, node: NodeId, lasts: Time) {
         self.note_crash_points(node);
+        self.note_crash();
         if self.plan.fsync != Fsync::Always {
             self.note_lost_data(node);
         }

@@ -225,7 +225,7 @@ impl Core {
     /// Whether this replica has writes that a peer lacked when it retired their actors.
     pub(super) fn has_given_up_writes(&self, report: &Report) -> bool {
         // An old copy of a disk has not taken part in the retirement. Its floor can cover writes that were lost since.
-        if !self.state.ready && report.clock.retired > self.state.sealed && !self.state.floor.is_empty() {
+        if !self.has_been_ready() && report.clock.retired > self.state.sealed && !self.state.floor.is_empty() {
             return true;
         }
         let first = self.state.clean().max(report.clock.forgotten);

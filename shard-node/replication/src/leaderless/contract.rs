@@ -39,6 +39,8 @@ pub struct Options {
     pub hand_over_within: Duration,
     /// A replica recognises the attempts of a write for at least this long.
     pub remember_for: Duration,
+    /// After a start, the replica waits for its peers without a limit, instead of `silent_after`.
+    pub wait_after_restart: bool,
     /// Interval between two scrubs.
     pub scrub_every: Duration,
     /// Approximate size of one page of a repair, a full copy or a scrub, in bytes.
@@ -66,6 +68,7 @@ impl Options {
             catch_up_within: Duration::from_millis(500),
             hand_over_within: Duration::from_secs(60),
             remember_for: Duration::from_secs(120),
+            wait_after_restart: false,
             scrub_every: Duration::from_secs(24 * 3600),
             page_bytes: 256 * 1024,
             waiting_max: 10_000,
@@ -87,6 +90,9 @@ pub struct Start {
     pub data: DataId,
     /// A number that differs at each start, also on a copy of the disk. The core derives its actor from it.
     pub entropy: u64,
+    /// Names the last recovery that dropped an unreadable tail of the journal. After each new one, the replica takes
+    /// over the data of its peers again.
+    pub dropped_tail: u64,
 }
 
 /// One of the ordered maps in which a replica stores its state.

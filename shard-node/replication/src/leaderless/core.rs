@@ -5,6 +5,7 @@ use super::clock::Clock;
 use super::codec::{Decoder, mix};
 use super::contract::{Counts, Effect, Fault, Input, Message, Options, Start, Status, Store, Table, Totals};
 use super::copy::Transfer;
+use super::counter::Increment;
 use super::marks::MarkSweep;
 use super::membership::Joining;
 use super::message::{Body, Header, Listed, Membership};
@@ -76,6 +77,8 @@ pub struct Core {
     pub(super) joining: Joining,
     /// New entries of the dot index. The next flush stores them.
     pub(super) unindexed: Vec<(Listed, Bytes)>,
+    /// Pairs of copies of increments that the current step has found, by key.
+    pub(super) copied_increments: BTreeMap<Bytes, Vec<(Increment, Increment)>>,
     /// Writes that wait for an inquiry.
     pub(super) attempts: BTreeMap<u64, Attempt>,
     pub(super) writes: Writes,
@@ -108,8 +111,10 @@ impl Core {
             Some(record) => Decoder::whole(&record, State::read).ok_or(Fault::Damaged(Table::Clock))?,
             None => State::new(now.wall_ms),
         };
-        state.ready &= state.data == start.data;
-        state.data = start.data;
+        // With W = 1, no peer needs to have the writes of a dropped tail.
+        let lacks_tail = state.dropped_tail != start.dropped_tail && options.write_quorum > 1;
+        state.is_resuming &= state.data == start.data && !lacks_tail;
+        (state.data, state.dropped_tail) = (start.data, start.dropped_tail);
         let incarnation = mix(mix(start.entropy, options.node.0), start.data.0);
         let mut core = Self {
             options,
@@ -123,6 +128,7 @@ impl Core {
             peers: BTreeMap::new(),
             joining: Joining::new(now.mono),
             unindexed: Vec::new(),
+            copied_increments: BTreeMap::new(),
             attempts: BTreeMap::new(),
             writes: Writes::new(incarnation >> 24),
             reads: BTreeMap::new(),
@@ -282,7 +288,9 @@ impl Core {
     fn flush(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
         if self.disk.dirty {
             self.sweep(step, Self::CHORES_PER_FLUSH)?;
-            self.sweep_marks(step, Self::CHORES_PER_FLUSH)?;
+            // A pass over the marks must overtake the new ones, however large the batches are.
+            let added: usize = self.unindexed.iter().map(|((_, marks), _)| marks.len()).sum();
+            self.sweep_marks(step, Self::CHORES_PER_FLUSH + 2 * added)?;
         }
         self.close_batch(step.now.mono);
         if self.disk.dirty {

@@ -3,10 +3,17 @@
 //! A delete records the totals that it has seen. If an actor has incremented concurrently, its new total survives, and
 //! reads subtract the recorded one. A delete therefore removes exactly the increments that it has seen.
 //!
+//! Two replicas can each add an attempt of an increment to their totals. Each replica that learns of both copies lists
+//! the one with the higher dot as *cancelled*. A read subtracts that copy once, however many replicas have listed it.
+//!
 //! One version replaces the totals of retired actors. Several replicas may write it concurrently, so only one counts.
 
 use super::object::{Content, Imported, Object, Tombstone, Version};
-use fulcrum_types::{DataId, Dot, Sibling};
+use fulcrum_types::{DataId, Dot, Sibling, VersionVector};
+use std::collections::BTreeMap;
+
+/// The dot and the amount of one increment.
+pub(super) type Increment = (Dot, i128);
 
 /// Parses a counter's value.
 pub(super) fn parse(value: &[u8]) -> Option<i64> {
@@ -40,12 +47,16 @@ pub(super) fn visible(object: &Object, put: Option<Imported>) -> Option<Imported
 
 /// The versions that count, each with what it adds.
 fn parts(object: &Object) -> impl Iterator<Item = (&Version, i128)> {
-    let totals = object.versions.iter().filter_map(|version| {
+    let cancelled = cancelled(object);
+    let totals = object.versions.iter().filter_map(move |version| {
         let Content::Total { total, .. } = version.content else {
             return None;
         };
         let deleted = tombstones(object).filter_map(|tombstone| deleted_part(tombstone, version));
-        Some((version, total.saturating_sub(deleted.max().map_or(0, |(_, part)| part))))
+        let copies = cancelled.iter().filter(|(dot, _)| dot.actor == version.dot.actor);
+        let removed = copies.map(|(_, by)| *by).chain(deleted.max().map(|(_, part)| part));
+        let part = removed.fold(total, i128::saturating_sub);
+        (part != 0 || !cancelled.contains_key(&version.dot)).then_some((version, part))
     });
     let newest = retired_totals(object).max_by_key(|(version, below, _)| (*below, version.dot));
     let counted = newest.filter(|(_, below, _)| tombstones(object).all(|tombstone| tombstone.below < *below));
@@ -56,6 +67,52 @@ fn tombstones(object: &Object) -> impl Iterator<Item = &Tombstone> {
     object.versions.iter().filter_map(|version| match &version.content {
         Content::Deleted(tombstone) => Some(tombstone),
         _ => None,
+    })
+}
+
+/// Whether a total includes the increment `dot`, and no delete has seen that increment.
+fn includes(object: &Object, dot: Dot) -> bool {
+    let is_its_total = |version: &&Version| match version.content {
+        Content::Total { since, .. } => {
+            version.dot.actor == dot.actor && (since..=version.dot.counter).contains(&dot.counter)
+        }
+        _ => false,
+    };
+    object.versions.iter().find(is_its_total).is_some_and(|total| {
+        let mut deleted = tombstones(object).filter_map(|tombstone| deleted_part(tombstone, total));
+        deleted.all(|(last, _)| last < dot)
+    })
+}
+
+/// The cancelled copies that the totals still include.
+fn cancelled(object: &Object) -> BTreeMap<Dot, i128> {
+    let listed = tombstones(object).flat_map(|tombstone| &tombstone.cancelled);
+    listed.copied().filter(|(dot, _)| includes(object, *dot)).collect()
+}
+
+/// Cancels one of each two copies of an increment. If a delete has seen one copy, it cancels the other. Returns the
+/// tombstone that replaces the earlier lists of cancelled copies, or `None` if nothing changes.
+pub(super) fn cancel(
+    object: &mut Object,
+    floor: &VersionVector,
+    pairs: &[(Increment, Increment)],
+) -> Option<Tombstone> {
+    let mut all = cancelled(object);
+    let before = all.len();
+    let is_deleted = |dot| (object.context.covers(dot) || floor.covers(dot)) && !includes(object, dot);
+    let copies = pairs.iter().map(|&(one, other)| match is_deleted(one.max(other).0) {
+        true => one.min(other),
+        false => one.max(other),
+    });
+    all.extend(copies.filter(|(dot, _)| includes(object, *dot)));
+    if all.len() == before {
+        return None;
+    }
+    let is_list = |version: &Version| matches!(&version.content, Content::Deleted(one) if !one.cancelled.is_empty());
+    object.versions.retain(|version| !is_list(version));
+    Some(Tombstone {
+        cancelled: all.into_iter().collect(),
+        ..Tombstone::default()
     })
 }
 
@@ -80,6 +137,7 @@ pub(super) fn needs(object: &Object, tombstone: &Tombstone) -> bool {
     let mut versions = object.versions.iter();
     versions.any(|version| deleted_part(tombstone, version).is_some())
         || retired_totals(object).any(|(_, below, _)| below <= tombstone.below)
+        || tombstone.cancelled.iter().any(|(dot, _)| includes(object, *dot))
 }
 
 /// Removes the total of the dot's actor. Returns the new total, which the caller adds under `dot`.
@@ -113,7 +171,12 @@ pub(super) fn delete(object: &mut Object, retired: DataId, forgotten: DataId) ->
     totals.retain(|(dot, _)| dot.actor >= forgotten);
     totals.sort_unstable_by_key(|(dot, _)| std::cmp::Reverse(*dot));
     totals.dedup_by_key(|(dot, _)| dot.actor);
-    Tombstone { totals, below }
+    let cancelled = Vec::new();
+    Tombstone {
+        totals,
+        below,
+        cancelled,
+    }
 }
 
 /// Removes the totals of the actors below `below` if there are several, and returns their sum.

@@ -6,17 +6,19 @@
 //!
 //! - A write marks the requests that it replaces. Its marks travel with its dot, so every replica gets them.
 //! - An attempt of a request that has a copy or a mark changes nothing.
-//! - A replica drops a copy of a replaced request.
+//! - A replica drops a copy of a replaced request, and cancels all copies of an increment but one.
 //! - Some reads and writes must not rely on one replica's marks. They first send an [`Inquiry`] to the peers.
 
 use super::codec::{Decoder, Encode, mix, mix_bytes};
 use super::contract::{Fault, Store, Table};
 use super::core::{Core, Step};
+use super::counter::{self, Increment};
 use super::message::{Body, Entry, Header, Known};
 use super::object::{Content, Object, Tombstone, Version};
 use super::records::Loaded;
 use bytes::Bytes;
 use fulcrum_types::{Conflicts, Dot, IdempotencyKey, Mono, NodeId, Now, SLOTS, Slot, VersionVector};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// A request's hash starts with this many bits of its key's slot.
@@ -82,17 +84,24 @@ pub(super) struct Mark {
     pub request: Request,
     /// Whether another write has replaced it.
     pub is_replaced: bool,
+    /// The amount, if the write that carries the mark is an increment of this request.
+    pub added: Option<i64>,
 }
 
 impl Mark {
     pub(super) fn applied(request: Request) -> Self {
-        let is_replaced = false;
-        Self { request, is_replaced }
+        Self {
+            request,
+            is_replaced: false,
+            added: None,
+        }
     }
 
     pub(super) fn replaced(request: Request) -> Self {
-        let is_replaced = true;
-        Self { request, is_replaced }
+        Self {
+            is_replaced: true,
+            ..Self::applied(request)
+        }
     }
 
     pub(super) fn write_all(out: &mut Vec<u8>, marks: &[Self]) {
@@ -101,36 +110,57 @@ impl Mark {
 
     pub(super) fn write(self, out: &mut Vec<u8>) {
         self.request.write(out);
+        self.write_state(out);
+    }
+
+    fn write_state(self, out: &mut Vec<u8>) {
         out.flag(self.is_replaced);
+        out.optional(self.added, |out, added| out.number(added.cast_unsigned()));
     }
 
     pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
-        let (request, is_replaced) = (Request::read(from)?, from.flag()?);
-        Some(Self { request, is_replaced })
+        Self::read_state(Request::read(from)?, from)
+    }
+
+    fn read_state(request: Request, from: &mut Decoder<'_>) -> Option<Self> {
+        Some(Self {
+            request,
+            is_replaced: from.flag()?,
+            added: from.optional(Decoder::number)?.map(u64::cast_signed),
+        })
     }
 }
 
 /// A record of [`Table::Marks`].
 struct Stored {
-    is_replaced: bool,
+    mark: Mark,
     stored_at_ms: u64,
     /// The write that carries the mark. `None` if the replica has the mark before it has that dot.
     dot: Option<Dot>,
 }
 
 impl Stored {
+    fn increment(&self) -> Option<Increment> {
+        self.dot.zip(self.mark.added.map(i128::from))
+    }
+
+    /// Of two records of a request, the one with the higher rank stays.
+    fn rank(&self) -> impl Ord {
+        (self.mark.is_replaced, self.increment().map(Reverse), self.dot.is_some())
+    }
+
     fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(24);
-        out.flag(self.is_replaced);
+        self.mark.write_state(&mut out);
         out.number(self.stored_at_ms);
         out.optional(self.dot, Encode::dot);
         out.into()
     }
 
-    fn decode(record: &Bytes) -> Option<Self> {
+    fn decode(request: Request, record: &Bytes) -> Option<Self> {
         Decoder::whole(record, |from| {
             Some(Self {
-                is_replaced: from.flag()?,
+                mark: Mark::read_state(request, from)?,
                 stored_at_ms: from.number()?,
                 dot: from.optional(Decoder::dot)?,
             })
@@ -167,36 +197,57 @@ pub(super) enum MarkSweep {
 impl Step<'_> {
     fn stored_mark(&mut self, request: Request) -> Result<Option<Stored>, Fault> {
         let record = self.store.get(Table::Marks, &request.key())?;
-        let decode = |record| Stored::decode(&record).ok_or(Fault::Damaged(Table::Marks));
+        let decode = |record| Stored::decode(request, &record).ok_or(Fault::Damaged(Table::Marks));
         record.map(decode).transpose()
     }
 
     /// Whether the replica has this mark, or one that implies it.
     pub(super) fn has_mark(&mut self, mark: Mark) -> Result<bool, Fault> {
         let stored = self.stored_mark(mark.request)?;
-        Ok(stored.is_some_and(|stored| stored.is_replaced || !mark.is_replaced))
+        Ok(stored.is_some_and(|stored| stored.mark.is_replaced || !mark.is_replaced))
     }
 }
 
 impl Core {
-    /// Stores the marks of the write `dot`.
-    pub(super) fn remember(&mut self, step: &mut Step<'_>, dot: Option<Dot>, marks: &[Mark]) -> Result<(), Fault> {
-        for mark in marks.iter().filter(|_| !planted!(self, ForgetRequests)) {
-            let news = (mark.is_replaced, dot.is_some());
-            let old = match news {
-                (true, true) => None,
-                _ => step.stored_mark(mark.request)?,
-            };
-            if old.is_some_and(|old| (old.is_replaced, old.dot.is_some()) >= news) {
-                continue;
-            }
-            let stored = Stored {
-                is_replaced: mark.is_replaced,
-                stored_at_ms: step.now.wall_ms,
+    /// Stores the marks of the write `dot`. If that write is a second copy of an increment, returns both copies.
+    pub(super) fn remember(
+        &mut self,
+        step: &mut Step<'_>,
+        dot: Option<Dot>,
+        marks: &[Mark],
+    ) -> Result<Option<(Increment, Increment)>, Fault> {
+        let (stored_at_ms, mut copies) = (step.now.wall_ms, None);
+        for &mark in marks.iter().filter(|_| !planted!(self, ForgetRequests)) {
+            let new = Stored {
+                mark,
+                stored_at_ms,
                 dot,
             };
-            step.store.set(Table::Marks, &mark.request.key(), Some(stored.encode()));
-            self.disk.dirty = true;
+            let old = match mark.is_replaced && dot.is_some() {
+                true => None,
+                false => step.stored_mark(mark.request)?,
+            };
+            copies = copies.or(old.as_ref().and_then(Stored::increment).zip(new.increment()));
+            if old.is_none_or(|old| old.rank() < new.rank()) {
+                step.store.set(Table::Marks, &mark.request.key(), Some(new.encode()));
+                self.disk.dirty = true;
+            }
+        }
+        Ok(copies.filter(|(old, new)| old != new))
+    }
+
+    /// Cancels the second copies of increments that have arrived, by one write per key.
+    pub(super) fn cancel_copies(&mut self, step: &mut Step<'_>) -> Result<(), Fault> {
+        for (key, copies) in std::mem::take(&mut self.copied_increments) {
+            let mut loaded = self.load(step, &key)?;
+            let Some(tombstone) = counter::cancel(&mut loaded.object, &self.state.floor, &copies) else {
+                continue;
+            };
+            let dot = self.add_version(&mut loaded.object, 0, Content::Deleted(tombstone));
+            self.save(step, &key, &mut loaded);
+            self.replicate(step, &key, &[dot], &loaded)?;
+            // The tombstone stays until the totals of this era are combined.
+            self.state.awaited = self.state.awaited.max(self.state.era);
         }
         Ok(())
     }
@@ -210,11 +261,11 @@ impl Core {
         floor: &VersionVector,
     ) -> Result<(), Fault> {
         for entry in entries {
-            let decoded = Request::from_key(&entry.key).zip(Stored::decode(&entry.object));
-            if let Some((request, Stored { is_replaced, dot, .. })) = decoded
+            let decoded = Request::from_key(&entry.key).and_then(|request| Stored::decode(request, &entry.object));
+            if let Some(Stored { mark, dot, .. }) = decoded
                 && dot.is_some_and(|dot| floor.covers(dot))
             {
-                self.remember(step, dot, &[Mark { request, is_replaced }])?;
+                self.remember(step, dot, &[mark])?;
             }
         }
         Ok(())
@@ -247,20 +298,45 @@ impl Core {
         versions.filter_map(|version| Some((version, version.request?)))
     }
 
-    /// Removes the copies of replaced and expired requests, by a write.
-    pub(super) fn drop_copies(&mut self, step: &mut Step<'_>, key: &Bytes, loaded: &mut Loaded) -> Result<(), Fault> {
+    /// The versions of a peer's object whose request this replica has applied and then collected. Only a removed
+    /// replica can supply such a copy. Call it before the merge, which adds the marks of these versions.
+    pub(super) fn collected(&self, step: &mut Step<'_>, mine: &Object, theirs: &Object) -> Result<Vec<Dot>, Fault> {
+        let mut copies = Vec::new();
+        // A full copy stores the marks before the objects.
+        for (version, request) in self.doubted(theirs).filter(|_| self.has_been_ready()) {
+            let may_be_collected = match self.options.conflicts {
+                Conflicts::Siblings => version.value().is_some_and(|value| value.expires_at_ms != 0),
+                _ => mine.newest_ms() == 0,
+            };
+            if may_be_collected && mine.requests().all(|own| own != request) && step.has_mark(Mark::applied(request))? {
+                copies.push(version.dot);
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Removes the copies of replaced, expired and [`Core::collected`] requests, by a write.
+    pub(super) fn drop_copies(
+        &mut self,
+        step: &mut Step<'_>,
+        key: &Bytes,
+        loaded: &mut Loaded,
+        collected: &[Dot],
+    ) -> Result<(), Fault> {
         let (object, mut copies) = (&mut loaded.object, Vec::new());
         let tombstones = object.versions.iter().filter(|version| !version.has_data());
         let expired: BTreeSet<Request> = tombstones.filter_map(|version| version.request).collect();
         for (version, request) in self.doubted(object) {
-            if (version.has_data() && expired.contains(&request)) || step.has_mark(Mark::replaced(request))? {
+            let has_expired = version.has_data() && expired.contains(&request);
+            if has_expired || collected.contains(&version.dot) || step.has_mark(Mark::replaced(request))? {
                 copies.push(version.dot);
             }
         }
         // Under `last_writer_wins`, two requests in flight can each replace a copy of the other. One must stay.
         let remains = |version: &Version| version.written_at_ms > 0 && !copies.contains(&version.dot);
         let may_drop = self.options.conflicts == Conflicts::Siblings || object.versions.iter().any(remains);
-        if copies.is_empty() || !may_drop {
+        copies.retain(|dot| may_drop || collected.contains(dot));
+        if copies.is_empty() {
             return Ok(());
         }
         object.versions.retain(|version| !copies.contains(&version.dot));
@@ -350,7 +426,8 @@ impl Core {
         let until_ms = self.forget_until_ms(step.own_wall_ms);
         let (records, next) = step.records(Table::Marks, (&start, &[]), limit, usize::MAX)?;
         for (key, record) in records {
-            let stored = Stored::decode(&record).ok_or(Fault::Damaged(Table::Marks))?;
+            let stored = Request::from_key(&key).and_then(|request| Stored::decode(request, &record));
+            let stored = stored.ok_or(Fault::Damaged(Table::Marks))?;
             if stored.stored_at_ms < until_ms || self.state.discarding {
                 step.store.set(Table::Marks, &key, None);
                 self.disk.dirty = true;

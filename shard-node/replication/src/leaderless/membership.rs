@@ -9,6 +9,8 @@
 //!    configuration, so a write that these members store later is counted under the new configuration.
 //! 4. After a removal, writes wait until the replicas that may not know about it are too few for a quorum.
 //! 5. With W = 1, a member can have the only copy of a write. It leaves `in_sync` itself, after it has handed over.
+//! 6. A restarted member may run on an older disk, or have a wrong wall clock. It therefore repeats step 3. It stops
+//!    waiting after `silent_after`, unless it has dropped a tail or has the option `wait_after_restart`.
 
 use super::clock::Clock;
 use super::contract::Effect;
@@ -104,7 +106,7 @@ impl Core {
             self.peers.values_mut().for_each(Peer::forget_reports);
         }
         // Reports from before a new timeline must not admit a replica whose data is not part of that timeline.
-        if (self.state.ready || begins_timeline) && !self.is_member(self.options.node, self.state.data) {
+        if (self.has_been_ready() || begins_timeline) && !self.is_member(self.options.node, self.state.data) {
             self.start_joining(now);
         }
         if self.is_in_sync(self.options.node) && !self.is_member(self.options.node, self.state.data) {
@@ -132,7 +134,7 @@ impl Core {
 
     /// The replica may lack acknowledged writes. It stops counting until it has taken over the data again.
     pub(super) fn start_joining(&mut self, now: Mono) {
-        self.state.ready = false;
+        (self.state.ready, self.state.is_resuming) = (false, false);
         self.cancel_attempts();
         self.disk.dirty = true;
         self.joining.since = now;
@@ -140,8 +142,16 @@ impl Core {
         (self.joining.founders, self.joining.admitted_in) = (None, None);
     }
 
+    /// Whether the replica is ready, or only waits for its peers after a start.
+    pub(super) fn has_been_ready(&self) -> bool {
+        self.state.ready || self.state.is_resuming
+    }
+
     /// Takes the next step towards being ready, if one is possible.
     pub(super) fn join(&mut self, step: &mut Step<'_>) {
+        if !self.options.wait_after_restart && step.now.mono.since(self.started) >= self.options.silent_after {
+            self.state.ready |= std::mem::take(&mut self.state.is_resuming);
+        }
         if self.state.ready || self.is_removed() || self.state.discarding {
             return;
         }
@@ -160,6 +170,7 @@ impl Core {
         let is_stored = self.disk.persisted >= self.joining.write;
         if is_member {
             self.state.ready = self.activate_timeline(is_stored);
+            self.state.is_resuming &= !self.state.ready;
             self.disk.dirty |= self.state.ready;
             return;
         }

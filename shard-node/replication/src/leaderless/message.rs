@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fulcrum_types::{ConfigVersion, DataId, Dot, Member, Mono, NodeId, VersionVector};
 
 /// Maximum size of an encoded mark.
-const MARK_BYTES: usize = 19;
+const MARK_BYTES: usize = 30;
 
 /// The replicas of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -28,13 +28,15 @@ impl Value {
     }
 }
 
-/// What a delete has seen of a counter. Both fields are empty for other keys.
+/// What a write has removed from a counter. All fields are empty for other keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tombstone {
     /// The deleted total of each actor, with the dot of that total.
     pub totals: Vec<(Dot, i128)>,
     /// The delete has seen all increments of the actors below this id.
     pub below: DataId,
+    /// Second copies of increments, which their totals include but reads subtract.
+    pub cancelled: Vec<counter::Increment>,
 }
 
 /// What a write has left in an object.
@@ -354,10 +356,12 @@ fn write_version(out: &mut Vec<u8>, version: &Version) {
             out.era(*below);
         }
         Content::Deleted(tombstone) => {
-            out.list(&tombstone.totals, |out, (dot, total)| {
-                out.dot(*dot);
-                out.signed(*total);
-            });
+            for amounts in [&tombstone.totals, &tombstone.cancelled] {
+                out.list(amounts, |out, (dot, amount)| {
+                    out.dot(*dot);
+                    out.signed(*amount);
+                });
+            }
             out.era(tombstone.below);
         }
     }
@@ -383,6 +387,7 @@ fn read_version(from: &mut Decoder<'_>) -> Option<Version> {
         },
         4 => Content::Deleted(Tombstone {
             totals: from.list(|from| Some((from.dot()?, from.signed()?)))?,
+            cancelled: from.list(|from| Some((from.dot()?, from.signed()?)))?,
             below: from.era()?,
         }),
         _ => return None,

@@ -31,6 +31,10 @@ pub(super) struct State {
     pub data: DataId,
     /// The replica has taken over the data of its peers.
     pub ready: bool,
+    /// The replica was ready before its start, and now waits for its peers. The stored record calls it ready.
+    pub is_resuming: bool,
+    /// See [`super::Start::dropped_tail`].
+    pub dropped_tail: u64,
     pub clock: Clock,
     /// The writes that every replica has. Every object's context includes them.
     pub floor: VersionVector,
@@ -76,7 +80,8 @@ impl State {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(320);
         out.fixed(self.data.0);
-        out.flag(self.ready);
+        out.flag(self.ready || self.is_resuming);
+        out.number(self.dropped_tail);
         self.clock.write(&mut out);
         out.vector(&self.floor);
         out.vector(&self.swept);
@@ -101,7 +106,9 @@ impl State {
     pub(super) fn read(from: &mut Decoder<'_>) -> Option<Self> {
         Some(Self {
             data: DataId(from.fixed()?),
-            ready: from.flag()?,
+            ready: false,
+            is_resuming: from.flag()?,
+            dropped_tail: from.number()?,
             clock: Clock::read(from)?,
             floor: from.vector()?,
             swept: from.vector()?,
@@ -313,7 +320,10 @@ impl Core {
         self.state.clock.insert(dot.actor, (dot.counter, dot.counter));
         self.unindexed.push(((dot, marks.to_vec()), key.clone()));
         self.disk.dirty = true;
-        self.remember(step, Some(dot), marks)
+        if let Some(copies) = self.remember(step, Some(dot), marks)? {
+            self.copied_increments.entry(key.clone()).or_default().push(copies);
+        }
+        Ok(())
     }
 
     /// Lists the writes of an entry, and stores all its marks.
@@ -321,7 +331,7 @@ impl Core {
         for (dot, marks) in &entry.dots {
             self.list_dot(step, *dot, marks, &entry.key)?;
         }
-        self.remember(step, None, &entry.marks)
+        self.remember(step, None, &entry.marks).map(drop)
     }
 
     /// Stores the new entries of the dot index, with one record for each run of consecutive dots.
@@ -359,12 +369,14 @@ impl Core {
         }
         if entry.object.is_empty() && sender.floor_ahead.is_empty() && self.cannot_be_deleted(&loaded.object) {
             self.list_entry(step, entry)?;
+            self.cancel_copies(step)?;
             return Ok(Some(Merged {
                 changed: false,
                 sender_differs: true,
                 record: loaded.record,
             }));
         }
+        let collected = self.collected(step, &loaded.object, &theirs)?;
         let rescued = self.rescue_from_forged_context(&loaded.object, &theirs);
         let object = &mut loaded.object;
         let is_new = |(dot, _): &Listed| !object.context.covers(*dot) && !self.state.floor.covers(*dot);
@@ -384,7 +396,8 @@ impl Core {
         for version in theirs.versions.iter().filter(|version| changed && version.is_seen()) {
             self.list_version(step, version, &entry.key)?;
         }
-        self.drop_copies(step, &entry.key, &mut loaded)?;
+        self.drop_copies(step, &entry.key, &mut loaded, &collected)?;
+        self.cancel_copies(step)?;
         Ok(Some(Merged {
             changed,
             sender_differs: loaded.object.digest() != their_digest,
@@ -395,7 +408,9 @@ impl Core {
     /// Whether only a write can remove the values of an object, and all replicas have had them. A peer removes a record
     /// only when this replica has the delete too. If the peer lacks the record, its disk has therefore lost it.
     fn cannot_be_deleted(&self, object: &Object) -> bool {
-        self.state.ready && object.first_expiry().is_none() && object.dots().any(|dot| self.state.floor.covers(dot))
+        self.has_been_ready()
+            && object.first_expiry().is_none()
+            && object.dots().any(|dot| self.state.floor.covers(dot))
     }
 
     /// Lists the dot of a version that has arrived out of order. Without that, the version would never reach the other
@@ -412,7 +427,7 @@ impl Core {
         write_indexed(&mut record, key, marks);
         step.store.set(Table::Tasks, &task, Some(record.into()));
         self.state.has_unlisted = true;
-        self.remember(step, None, marks)
+        self.remember(step, None, marks).map(drop)
     }
 
     /// Lists postponed dots.
@@ -426,7 +441,7 @@ impl Core {
         }
         self.state.has_unlisted = next.is_some();
         self.disk.dirty = true;
-        Ok(())
+        self.cancel_copies(step)
     }
 }
 

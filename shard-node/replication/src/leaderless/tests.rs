@@ -25,7 +25,12 @@ fn replica(node: u64, conflicts: Conflicts) -> (Core, MemoryStore) {
     );
     options.write_quorum = 1;
     let (data, entropy) = (DataId(node), node);
-    let mut core = Core::open(options, Start { data, entropy }, Now::default(), &mut store).unwrap();
+    let start = Start {
+        data,
+        entropy,
+        dropped_tail: 0,
+    };
+    let mut core = Core::open(options, start, Now::default(), &mut store).unwrap();
     core.state.membership.in_sync = vec![Member::new(node, data)];
     core.state.membership.replicas = [NodeId(node)].into();
     core.state.ready = true;

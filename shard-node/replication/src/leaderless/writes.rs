@@ -216,9 +216,12 @@ impl Core {
             Conflicts::Counter => (false, true),
         };
         version.request = change.request.filter(|_| is_named);
-        version
-            .marks
-            .extend(change.request.filter(|_| is_marked).map(Mark::applied));
+        let added = match change.op.mutation {
+            Mutation::Increment { by } => Some(by),
+            _ => None,
+        };
+        let own = change.request.filter(|_| is_marked).map(Mark::applied);
+        version.marks.extend(own.map(|mark| Mark { added, ..mark }));
     }
 
     /// Changes an object and returns the new dots. A rejected write takes no dot, and the caller drops the object.

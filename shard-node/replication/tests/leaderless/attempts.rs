@@ -28,6 +28,15 @@ fn put(sequence: u64, value: &'static str, context: Bytes) -> WriteRequest {
     )
 }
 
+fn expiring(sequence: u64) -> WriteRequest {
+    let (value, ttl) = ("value".into(), Some(Duration::from_secs(5)));
+    request(sequence, vec![WriteOp::new("k", Mutation::Put { value, ttl })])
+}
+
+fn increment(sequence: u64, by: i64) -> WriteRequest {
+    request(sequence, vec![WriteOp::new("k", Mutation::Increment { by })])
+}
+
 fn delete(sequence: u64, context: Bytes) -> WriteRequest {
     request(
         sequence,
@@ -107,26 +116,42 @@ fn retry_after_the_tombstone_was_collected_changes_nothing_even_at_a_new_replica
 
 #[test]
 fn copy_of_a_removed_replica_does_not_revive_a_collected_key() {
-    let (mut world, old) = (group(Conflicts::Siblings, ONE), put(1, "old", BLIND));
-    world.isolate(A);
-    world.attempt(A, &old);
-    let context = world.attempt(B, &old);
-    world.attempt(B, &delete(2, context));
-    world.remove_replica(A);
-    assert!(world.run_until(World::is_empty));
-    world.cuts.clear();
-    world.run(1500);
-    world.assert_settles_on(&[]);
+    for conflicts in KEEPING_VALUES {
+        let (mut world, old) = (group(conflicts, ONE), put(1, "old", BLIND));
+        world.isolate(A);
+        world.attempt(A, &old);
+        let context = world.attempt(B, &old);
+        world.attempt(B, &delete(2, context));
+        world.remove_replica(A);
+        assert!(world.run_until(World::is_empty));
+        world.cuts.clear();
+        world.run(1500);
+        world.assert_settles_on(&[]);
+    }
+}
+
+#[test]
+fn late_copy_of_a_removed_replica_does_not_revive_an_expired_value() {
+    for conflicts in KEEPING_VALUES {
+        let (mut world, old) = (group(conflicts, ONE), expiring(1));
+        world.isolate(A);
+        world.attempt(B, &old);
+        world.run(5000);
+        world.attempt(A, &old);
+        world.remove_replica(A);
+        assert!(world.run_until(World::is_empty));
+        world.cuts.clear();
+        world.run(1000);
+        assert_eq!(world.values(B, b"k"), [], "{conflicts}");
+    }
 }
 
 #[test]
 fn retry_does_not_revive_an_expired_value() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
-    let (value, ttl) = ("value".into(), Some(Duration::from_secs(5)));
-    let expiring = request(1, vec![WriteOp::new("k", Mutation::Put { value, ttl })]);
-    world.attempt(A, &expiring);
+    world.attempt(A, &expiring(1));
     assert!(world.run_until(World::is_empty));
-    world.attempt(B, &expiring);
+    world.attempt(B, &expiring(1));
     world.assert_settles_on(&[]);
 }
 
@@ -160,6 +185,47 @@ fn repeated_increments_count_once() {
 }
 
 #[test]
+fn increment_that_missed_its_quorum_and_its_retry_count_once() {
+    let mut world = group(Conflicts::Counter, MAJORITIES);
+    let lost = world.write(A, increment(1, 5));
+    world.step();
+    world.step();
+    world.isolate(A);
+    assert!(matches!(world.wait(lost), Err(RequestError::Unknown { .. })));
+    assert_eq!((world.values(A, b"k").len(), world.values(B, b"k").len()), (1, 0));
+    world.attempt(B, &increment(1, 5));
+    world.assert_settles_on(&["5"]);
+}
+
+#[test]
+fn increments_that_all_sides_of_a_partition_accept_count_once_and_leave_no_garbage() {
+    let mut world = group(Conflicts::Counter, ONE);
+    [A, B].into_iter().for_each(|node| world.isolate(node));
+    for (sequence, node) in (1..=100).flat_map(|sequence| [A, B, C].map(|node| (sequence, node))) {
+        world.attempt(node, &increment(sequence, 1));
+    }
+    world.assert_settles_on(&["100"]);
+    world.run(3000);
+    world.add(A, 1);
+    world.run(3000);
+    world.assert_settles_on(&["101"]);
+    assert!(world.core(B).unwrap().totals().bytes < 200);
+}
+
+#[test]
+fn delete_of_one_copy_of_an_increment_removes_the_other() {
+    for (deleting, other) in [(A, B), (B, A)] {
+        let mut world = group(Conflicts::Counter, ONE);
+        world.isolate(A);
+        world.attempt(other, &increment(1, 5));
+        world.attempt(deleting, &increment(1, 5));
+        world.attempt(deleting, &delete(2, BLIND));
+        world.assert_settles_on(&[]);
+        assert!(world.run_until(World::is_empty));
+    }
+}
+
+#[test]
 fn part_of_a_batch_is_the_same_write() {
     let mut world = group(Conflicts::Siblings, MAJORITIES);
     let ops = ["other", "k"].map(|key| WriteOp::new(key, Mutation::put("old")));
@@ -185,6 +251,19 @@ fn cancelled_attempt_is_not_applied() {
     world.node(A).core.as_mut().unwrap().cancel_attempts();
     assert_eq!(world.wait(id), Err(RequestError::NotReady));
     world.assert_settles_on(&[]);
+}
+
+#[test]
+fn removal_of_marks_keeps_up_with_large_batches() {
+    let mut world = group(Conflicts::LastWriterWins, (1, 1, 1));
+    (world.options.remember_for, world.keeps_disks) = (Duration::from_millis(50), false);
+    world.restart(A);
+    world.node(A).core.as_mut().unwrap().share_thread(1000);
+    for sequence in 0..60 {
+        world.attempt(A, &request(sequence, vec![WriteOp::new("k", Mutation::put("v")); 500]));
+    }
+    let marks = world.node(A).store.table(Table::Marks).len();
+    assert!(marks < 15_000, "{marks} of 30,000 marks are left");
 }
 
 #[test]

@@ -160,6 +160,8 @@ fn fast_clock_wins_a_conflict_only_while_its_replica_has_heard_no_peer() {
     let dropped = world.core(A).unwrap().counts().dropped_writes;
     world.isolate(C);
     world.restart(C);
+    assert!(!world.core(C).unwrap().is_ready());
+    world.run(500);
     world.put(C, "earlier", BLIND);
     world.put(A, "later", BLIND);
     world.assert_settles_on(&["earlier"]);
@@ -242,6 +244,7 @@ fn write_keeps_a_sibling_that_only_the_clock_of_its_replica_has_expired() {
     world.node(B).wall_offset_ms = 3_600_000;
     world.isolate(B);
     world.restart(B);
+    world.run(500);
     let found = world.get(B);
     assert!(found.values.is_empty());
     world.put(B, "other", found.context);
@@ -329,6 +332,7 @@ fn scan_merges_replicas_and_continues_past_many_tombstones() {
     world.fill(A, (500..700).step_by(2), &Mutation::put("new"));
     world.crash(A);
     world.start(C);
+    assert!(world.run_until(|world| world.core(C).unwrap().is_ready()));
     let (mut start, mut found) = (Bytes::new(), Vec::new());
     loop {
         let (end, limit, max_bytes) = (Bytes::new(), 7, 1 << 20);

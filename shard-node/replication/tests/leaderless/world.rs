@@ -146,6 +146,7 @@ impl World {
         let start = Start {
             data: node.data,
             entropy,
+            dropped_tail: 0,
         };
         let (now, mut options) = (self.now(id), self.options.clone());
         options.node = id;

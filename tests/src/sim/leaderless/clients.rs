@@ -304,11 +304,7 @@ impl World {
             return self.repeat_or_continue(call, AttemptError::Rejected(error.clone()));
         }
         self.continue_client(call.client);
-        // A replica recognises a repeated increment only by the marks of a quorum.
-        let chosen = self.plan.leaderless.as_ref().expect("clients need a plan");
-        let keeps_marks =
-            self.leaderless.ledger.writes_overlap && !chosen.loses_too_many_disks && !chosen.hides_older_disks;
-        if self.may_send_again(&call) && (keeps_marks || !call.has_increment()) && self.leaderless.rng.percent(10) {
+        if self.may_send_again(&call) && self.leaderless.rng.percent(10) {
             self.record.reached(DUPLICATED);
             self.send_leaderless(Call { route: None, ..call }, false);
         }
@@ -319,8 +315,7 @@ impl World {
         self.load && call.attempts < ATTEMPTS && !call.writes().is_empty() && call.writes().iter().all(has_room)
     }
 
-    /// Repeats a write if its retry policy says so. A client without a router repeats a put or a delete with an unknown
-    /// outcome.
+    /// Repeats a write if its retry policy says so. A client without a router repeats a write with an unknown outcome.
     fn repeat_or_continue(&mut self, mut call: Call, failure: AttemptError) {
         let view = self.view_of(call.client);
         let repeats = match &mut call.route {
@@ -334,10 +329,7 @@ impl World {
                 }
                 matches!(next, Next::Send(_))
             }
-            None => match failure {
-                AttemptError::Rejected(error) if error.action() != ErrorAction::CheckOutcome => false,
-                _ => !call.has_increment(),
-            },
+            None => !matches!(failure, AttemptError::Rejected(error) if error.action() != ErrorAction::CheckOutcome),
         };
         if !repeats || !self.may_send_again(&call) {
             return self.continue_client(call.client);

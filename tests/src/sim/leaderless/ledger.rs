@@ -136,10 +136,12 @@ pub struct Ledger {
     pub losses: Vec<Loss>,
     /// The largest error that any wall clock has had so far.
     pub wall_error: Time,
+    /// When a node last crashed.
+    pub last_crash: Time,
     conflicts: Conflicts,
     factor: u32,
     /// Whether any two write quorums overlap.
-    pub writes_overlap: bool,
+    writes_overlap: bool,
 }
 
 fn numbers(mut writes: Writes) -> impl Iterator<Item = usize> {
@@ -342,7 +344,7 @@ impl Ledger {
     /// # Errors
     /// The first rule that the read breaks.
     pub fn check_read(&mut self, key: usize, values: Writes, read: &Guarantees, now: Time) -> Result<(), Violation> {
-        self.check_values(key, values)?;
+        self.check_values(key, values, read.is_final)?;
         let of = &self.keys[key];
         let acknowledged = |counts: &dyn Fn(&Acknowledgement) -> bool| {
             of.select(|write| write.acknowledged.as_ref().is_some_and(counts))
@@ -375,16 +377,17 @@ impl Ledger {
     }
 
     /// Checks the rules that hold for the values of a read at any level.
-    fn check_values(&mut self, key: usize, values: Writes) -> Result<(), Violation> {
-        let of = &mut self.keys[key];
+    fn check_values(&mut self, key: usize, values: Writes, is_final: bool) -> Result<(), Violation> {
+        self.keys[key].returned |= values;
+        let of = &self.keys[key];
         if let Some(number) = numbers(values & !of.select(|write| write.kind != Kind::Delete)).next() {
             let reason = format!("no client has sent write {number} of '{}'", of.name.escape_ascii());
             return Err(("convergence (value never written)", reason));
         }
-        of.returned |= values;
         for number in numbers(values) {
             let write = &of.writes[number];
-            let excluded = write.attempts | write.replaces.surely | of.with_attempts(write.replaces.seen);
+            let repeats = of.select(|other| self.excludes(of.group, write, other, is_final)) & write.attempts;
+            let excluded = repeats | write.replaces.surely | of.with_attempts(write.replaces.seen);
             if let Some(other) = numbers(values & !(1 << number) & excluded).next() {
                 let (one, other) = (of.describe(number), of.describe(other));
                 let reason = format!("a read returned {one} and {other}, which the first repeats or replaces");
@@ -392,6 +395,16 @@ impl Ledger {
             }
         }
         self.check_rejected(key)
+    }
+
+    /// Returns whether a read must not contain both of two attempts of a request. Copies of an increment count until a
+    /// replica has received the requests of both. A later total can outlive the request of an unacknowledged copy.
+    fn excludes(&self, group: GroupId, one: &Write, other: &Write, is_final: bool) -> bool {
+        let is_kept = |write: &Write| {
+            !self.may_be_lost(group, write) && (write.acknowledged.is_some() || self.last_crash < write.began)
+        };
+        let is_found = self.writes_overlap && one.acknowledged.as_ref().is_some_and(|done| done.at < other.began);
+        one.kind != Kind::Increment || (is_kept(one) && (is_found || (is_final && is_kept(other))))
     }
 
     fn check_reflects(&self, key: &Key, values: Writes, required: Writes, now: Time) -> Result<(), String> {

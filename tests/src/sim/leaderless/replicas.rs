@@ -124,6 +124,11 @@ impl World {
         }
     }
 
+    /// Records that a node has lost the writes that it had not synced.
+    pub(in crate::sim) fn note_crash(&mut self) {
+        self.leaderless.ledger.last_crash = self.now;
+    }
+
     /// Records that a replica is removed.
     pub(super) fn note_removal(&mut self, group: GroupId, node: NodeId) {
         self.note_loss(group, node, false);

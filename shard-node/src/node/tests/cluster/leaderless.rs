@@ -199,6 +199,7 @@ fn a_write_is_acknowledged_only_after_the_fsync_and_then_survives_a_crash() {
     world.crash(node);
     world.stalled = None;
     world.start(node);
+    world.pass(1100);
     assert_eq!(world.data_id(node), data);
     assert_eq!(world.siblings(node, "synced").0.values.len(), 1);
     assert!(world.stored(node, "staged").is_empty());
@@ -308,6 +309,50 @@ fn a_replica_takes_a_new_data_id_if_its_disk_turns_out_to_be_older_after_the_sta
 }
 
 #[test]
+fn a_replica_that_may_lack_a_write_waits_for_its_only_other_holder() {
+    let [reverted, holder, lagging] = NODES;
+    for cause in ["dropped tail", "no metadata store", "option"] {
+        let mut world = World::new(KeyspaceOptions {
+            write_quorum: 2,
+            read_quorum: 2,
+            wait_after_restart: cause == "option",
+            ..options(Mode::Leaderless, Fsync::Always)
+        });
+        world.until_ready();
+        let copy = world.disks[&reverted].survivor();
+        world.isolated = Some(lagging);
+        world.store(holder, put("a", "1"));
+        [reverted, holder].into_iter().for_each(|node| world.crash(node));
+        world.isolated = None;
+        world.disks.insert(reverted, copy);
+        match cause {
+            "dropped tail" => world.disks[&reverted].note_dropped_tail(1),
+            "no metadata store" => world.inbox.push_back((reverted, Event::DiskVersionUnknown)),
+            _ => {}
+        }
+        world.start(reverted);
+        world.pass(5000);
+        assert!(world.ask(lagging, get("a", Level::Session, vec![])).is_err(), "{cause}");
+        world.start(holder);
+        world.until_ready();
+        assert_eq!(world.stored(reverted, "a"), ["1"], "{cause}");
+    }
+}
+
+#[test]
+fn a_check_of_the_disk_version_ends_the_wait_for_a_member_that_is_down() {
+    let (node, mut world) = (NodeId(1), group(2, Fsync::Always));
+    [node, NodeId(2)].into_iter().for_each(|node| world.crash(node));
+    world.inbox.push_back((node, Event::DiskVersionUnknown));
+    world.start(node);
+    world.pass(3000);
+    assert!(world.ask(node, get("a", Level::Eventual, vec![])).is_err());
+    world.inbox.push_back((node, Event::DiskVersion { recorded: 0 }));
+    world.pass(1000);
+    world.siblings(node, "a");
+}
+
+#[test]
 fn a_replica_with_a_damaged_record_is_rebuilt() {
     for (kind, key) in [(StateKind::Object, "a"), (StateKind::Clock, "")] {
         let (node, mut world) = (NodeId(1), group(2, Fsync::Always));
@@ -320,6 +365,7 @@ fn a_replica_with_a_damaged_record_is_rebuilt() {
         store.put(Space::State, damaged, Bytes::from_static(&[0xff; 3]));
         store.close().unwrap();
         world.start(node);
+        world.pass(300);
         world.begin(node, get("a", Level::Eventual, vec![]));
         assert!(world.has_observed(|o| matches!(o, Observation::Rebuilding { .. })));
         world.until_ready();
