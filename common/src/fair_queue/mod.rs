@@ -28,8 +28,8 @@ use std::time::Duration;
 
 /// The work of one turn.
 const QUANTUM: i64 = 256;
-/// A keyspace with at most this much unanswered work does not flood. It equals about 12 single puts.
-const FLOOD_ABOVE: u64 = 256;
+/// A keyspace with at most this much unanswered work does not flood. It equals about 5 single puts.
+const FLOOD_ABOVE: u64 = 100;
 /// A keyspace floods if it has this many times the load of the keyspace with the lowest load.
 const FLOOD_RATIO: u64 = 4;
 /// A keyspace is in use for this long after a request, if the previous request was at most this much earlier.

@@ -1,6 +1,6 @@
 //! Chooses the rate of flooding keyspaces from the latency of the others.
 //!
-//! The rate falls after a response that took more than twice its keyspace's usual time, and rises after a faster one.
+//! The rate falls after a response that took more than 1.8 times its keyspace's usual time, and rises after a faster one.
 //! It settles where about 70 % of the responses are fast enough. The rate therefore follows the machine, and a flood
 //! that harms no other keyspace soon runs at full speed.
 
@@ -8,15 +8,17 @@ use fulcrum_types::Mono;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The lowest rate, in work per second. It equals about 6,000 pipelined puts, or 15 values of 1 MiB.
-const RATE_MIN: f64 = 30_000.0;
+/// The lowest rate, in work per second. It equals about 3,000 pipelined puts, or 7 values of 1 MiB.
+const RATE_MIN: f64 = 15_000.0;
 const RATE_MAX: f64 = 1e9;
 const INCREASE: f64 = 1.1;
 const DECREASE: f64 = 0.8;
 /// Shortest time between two changes of the rate, and between two samples of a baseline.
 const STEP: Duration = Duration::from_millis(10);
 /// A response is slow if it takes this many times the baseline.
-const SLOWDOWN_MAX: u32 = 2;
+const SLOWDOWN_MAX: f64 = 1.8;
+/// A keyspace is slow for its own reasons if the lowest rate has not helped it for this long.
+const ADAPT_AFTER: Duration = Duration::from_secs(2);
 const SAMPLES_MIN: usize = 3;
 const SAMPLES_MAX: usize = 15;
 
@@ -47,6 +49,8 @@ impl Baseline {
 pub(super) struct Pace {
     rate: f64,
     next_step: Mono,
+    /// The last time without a flood, or with a rate above the lowest.
+    unthrottled_at: Mono,
     /// Whether the rate has delayed a request since its last change. Otherwise it must not rise.
     pub(super) is_limiting: bool,
 }
@@ -56,6 +60,7 @@ impl Default for Pace {
         Self {
             rate: RATE_MIN,
             next_step: Mono(0),
+            unthrottled_at: Mono(0),
             is_limiting: false,
         }
     }
@@ -69,8 +74,12 @@ impl Pace {
 
     /// Takes the latency of a keyspace that does not flood.
     pub(super) fn observe(&mut self, now: Mono, baseline: &mut Baseline, latency: Duration, has_flood: bool) {
-        // A keyspace can be slow for its own reasons. Its baseline then follows, so that the rate does not stay low.
-        if !has_flood || self.rate <= RATE_MIN {
+        if !has_flood || self.rate > RATE_MIN {
+            self.unthrottled_at = now;
+        }
+        // A baseline that followed at once would absorb the harm of the flood, and the rate would rise again.
+        let must_adapt = baseline.samples.len() < SAMPLES_MIN || now.since(self.unthrottled_at) >= ADAPT_AFTER;
+        if !has_flood || (self.rate <= RATE_MIN && must_adapt) {
             baseline.add(now, latency);
         }
         if !has_flood || now < self.next_step {
@@ -84,10 +93,31 @@ impl Pace {
         let is_limiting = std::mem::take(&mut self.is_limiting);
         let factor = match baseline.median() {
             None => 0.0,
-            Some(usual) if latency > usual * SLOWDOWN_MAX => DECREASE,
+            Some(usual) if latency > usual.mul_f64(SLOWDOWN_MAX) => DECREASE,
             Some(_) if is_limiting => INCREASE,
             Some(_) => 1.0,
         };
         self.rate = (self.rate * factor).clamp(RATE_MIN, RATE_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_rises_beside_a_slow_keyspace_only_after_the_lowest_rate_has_not_helped() {
+        let (mut pace, mut baseline) = (Pace::default(), Baseline::default());
+        let mut rate_after = |steps: std::ops::Range<u32>, latency_ms, has_flood| {
+            for step in steps {
+                pace.is_limiting = has_flood;
+                let latency = Duration::from_millis(latency_ms);
+                pace.observe(Mono(0) + STEP * step, &mut baseline, latency, has_flood);
+            }
+            pace.rate
+        };
+        rate_after(0..100, 1, false);
+        assert!(rate_after(100..290, 4, true) <= RATE_MIN);
+        assert!(rate_after(290..350, 4, true) > 10.0 * RATE_MIN);
     }
 }
