@@ -67,8 +67,10 @@ async fn remove(
 mod tests {
     use super::*;
     use fulcrum_common::map::ClusterId;
-    use fulcrum_common::metadata::ClusterStore;
+    use fulcrum_common::metadata::{ClusterStore, Revision};
     use fulcrum_common::routing::{GroupClient, RoutingTable};
+    use fulcrum_common::wire::internal::GroupLosses;
+    use fulcrum_common::wire::v1::failover_report_response::Certificate;
     use fulcrum_common::{EmbeddedMetadata, KeyspaceOptions, ManualClock, NodeInfo};
     use fulcrum_types::{Answered, Mode, MoveChange, MoveId, NodeId, Operation, RequestError, Traffic};
 
@@ -82,32 +84,50 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retired_group_stays_for_the_retention_and_while_its_commits_are_unknown() {
+    async fn a_retired_group_stays_for_the_retention_and_while_it_has_unknown_commits_or_an_open_loss() {
         let id = ClusterId::new("test").unwrap();
         let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(ManualClock::default()));
         let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
         let (node, ttl) = (NodeInfo::new("127.0.0.1:1"), Duration::from_secs(60));
         store.register_node(NodeId(1), node, ttl).await.unwrap();
-        let mut retired = Vec::new();
-        for mode in [Mode::Async, Mode::Sync] {
-            let (name, options) = (mode.name(), KeyspaceOptions::of(mode, 1));
+        let mut retired: Vec<GroupId> = Vec::new();
+        for (name, mode) in [("plain", Mode::Async), ("commits", Mode::Sync), ("loss", Mode::Async)] {
+            let options = KeyspaceOptions::of(mode, 1);
             let (id, _) = store.create_keyspace(name, options).await.unwrap();
             store.begin_scale(name, 9, Traffic::default(), 0).await.unwrap();
             let map = store.cancel_scale(name).await.unwrap();
             let finished = store.change_move(&map, id, MoveId(1), 1, &MoveChange::Finish).await;
             retired.extend(&finished.unwrap().keyspace(id).unwrap().scaling.retired);
         }
+        let loss = Certificate {
+            group: retired[2].0,
+            old_epoch: 1,
+            new_epoch: 2,
+            extent_known: true,
+            acknowledged_lost: 1,
+            loss_id: 7,
+            ..Certificate::default()
+        };
+        let losses = GroupLosses {
+            parts: vec![loss],
+            ..GroupLosses::default()
+        };
+        let stored = store.replace_losses(retired[2], Revision::ABSENT, Some(&losses));
+        stored.await.unwrap();
         let drops = KeyspaceDrops {
             groups: Arc::new(SilentGroups),
             table: Arc::new(RoutingTable::new(store.load_map().await.unwrap())),
             store: store.clone(),
         };
         tokio::spawn(follow(drops, Arc::new(LossLedger::new(store.clone()))));
-        for (wait_s, expected) in [(599, [false, false]), (10, [true, false])] {
-            sleep(Duration::from_secs(wait_s)).await;
+        let removed_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
             let map = store.load_map().await.unwrap();
-            let removed: Vec<bool> = retired.iter().map(|group| map.is_drained(*group)).collect();
-            assert_eq!(removed, expected);
-        }
+            Vec::from_iter(retired.iter().map(|group| map.is_drained(*group)))
+        };
+        assert_eq!(removed_after(599).await, [false, false, false]);
+        assert_eq!(removed_after(10).await, [true, false, false]);
+        assert_eq!(LossLedger::new(store.clone()).close(retired[2], &[7]).await, Ok(true));
+        assert_eq!(removed_after(10).await, [true, false, true]);
     }
 }

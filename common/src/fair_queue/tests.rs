@@ -167,3 +167,19 @@ fn a_lone_keyspace_starts_a_limited_number_of_bulk_writes() {
     queue.complete(Mono(0), &started[0], Some(0));
     assert_eq!(std::iter::from_fn(|| queue.pop(Mono(0))).count(), 1);
 }
+
+#[test]
+fn a_baseline_that_began_behind_a_backlog_falls_to_the_usual_latency() {
+    let (mut pace, mut baseline, mut now) = (Pace::default(), Baseline::default(), Mono(0));
+    let mut interval_after = |responses, latency_ms, has_flood| {
+        for _ in 0..responses {
+            now = now + Duration::from_millis(10);
+            pace.is_limiting = true;
+            pace.observe(now, &mut baseline, Duration::from_millis(latency_ms), has_flood);
+        }
+        pace.interval(1_000)
+    };
+    interval_after(20, 100, false);
+    let harmless = interval_after(20, 1, true);
+    assert!(interval_after(3, 10, true) > harmless, "the flood keeps its rate");
+}

@@ -1,6 +1,7 @@
 //! The order of a driver's actions, with scripted responses. The simulation tests the driver with real groups.
 
 use super::*;
+use crate::batch::{Batch, Stage};
 use fulcrum_types::{
     Adoption, GroupId, LogPosition, Mono, MoveAnswer, MoveAssignment, MoveChange, MoveId, MovePage, MoveRequest,
     MoveState, MoveStep, ReplicatedTime, RequestError, Seal, Slot, SlotMove, SlotSet,
@@ -328,4 +329,30 @@ fn a_pause_ends_without_a_response_from_a_leaderless_source() {
     world.driver = Driver::new(8, world.assignment.clone(), Settings::default());
     world.give(Input::Wake);
     assert_eq!(world.name(), "CLAIM");
+}
+
+#[test]
+fn a_batch_stops_catching_up_once_a_pass_costs_more_than_the_last() {
+    let mut batch = Batch::new(SlotSet::ALL);
+    let is_close = [500, 400, 401].map(|cost| {
+        let page = MovePage {
+            keys: 5_000,
+            cost,
+            ..MovePage::default()
+        };
+        batch.imported(&page).unwrap().is_close
+    });
+    assert_eq!(is_close, [false, false, true]);
+}
+
+#[test]
+fn a_long_last_pass_renews_its_seal_in_the_map_after_1_s() {
+    let (mut batch, sealed) = (Batch::new(SlotSet::ALL), Stage::Sealed(Seal::default()));
+    (batch.stage, batch.sealed_in_map, batch.pass.resume) = (sealed, Some(Mono(0)), "more".into());
+    let [early, since] = [999, 1_000].map(|ms| Mono(0) + Duration::from_millis(ms));
+    batch.renew_seal(early);
+    assert_eq!(batch.stage, sealed);
+    batch.renew_seal(since);
+    assert_eq!((batch.stage, batch.sealed_in_map), (Stage::Sealing { since }, None));
+    assert_eq!(batch.pass.resume, "more");
 }

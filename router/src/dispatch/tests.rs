@@ -67,6 +67,15 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
     let expecting = WriteOp { condition, ..put(1, 1) };
     let write_request = |op| WriteRequest::new(None, vec![op]);
     let reading = |keys| Operation::Read(ReadRequest::new(Level::Linearizable, Query::get(keys)));
+    let scanning = |start, end| {
+        let query = Query::Scan {
+            start: vec![b'k'; start].into(),
+            end: vec![b'l'; end].into(),
+            limit: 1,
+            max_bytes: 1,
+        };
+        Operation::Read(ReadRequest::new(Level::Linearizable, query))
+    };
     let too_many_bytes = MAX_BATCH_BYTES / MAX_VALUE_BYTES + 1;
     for (operation, limit) in [
         (write(vec![put(1, MAX_VALUE_BYTES + 1)]), MAX_VALUE_BYTES),
@@ -83,12 +92,44 @@ fn a_request_above_a_size_limit_is_rejected_before_it_is_sent() {
             MAX_VALUE_BYTES,
         ),
         (reading(vec![vec![b'k'; MAX_KEY_BYTES + 1].into()]), MAX_KEY_BYTES),
+        (scanning(MAX_KEY_BYTES + 2, 1), MAX_KEY_BYTES),
+        (scanning(1, MAX_KEY_BYTES + 2), MAX_KEY_BYTES),
     ] {
         let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, later);
         let error = ended_at_once(&dispatch, request);
         let named = matches!(&error, RequestError::Invalid { reason } if reason.contains(&limit.to_string()));
         assert!(named, "{error:?}");
         assert_eq!(dispatch.metrics.in_flight.get(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_waits_in_the_router_only_while_another_keyspace_is_in_use() {
+    for is_shared in [false, true] {
+        let (dispatch, flooding) = dispatch(9);
+        let quiet = Arc::new(Keyspace {
+            id: KeyspaceId(flooding.id.0 + 1),
+            ..(*flooding).clone()
+        });
+        // Each request is past its deadline, so it ends as soon as it starts.
+        let submit = |keyspace: &Arc<Keyspace>, puts| {
+            let (now, (sender, ended)) = (Instant::now(), oneshot::channel());
+            let operation = write(vec![put(1, 1); puts]);
+            let request = requests::write(keyspace.clone(), keyspace.group_of(b"k"), operation, now);
+            let done = move |_, result: Result<Reply, RequestError>| drop(sender.send(result.err()));
+            dispatch.submit(&dispatch.table.view(), now, request, done);
+            ended
+        };
+        let other = if is_shared { &quiet } else { &flooding };
+        drop([submit(other, 1), submit(other, 1)]);
+        tokio::time::advance(Duration::from_millis(100)).await;
+        let flood = [(); 3].map(|()| submit(&flooding, 1_000));
+        assert_eq!(flood[2].is_empty(), is_shared);
+        assert!(!submit(other, 1).is_empty());
+        for ended in flood {
+            let ended = tokio::time::timeout(Duration::from_secs(1), ended).await;
+            assert_eq!(ended, Ok(Ok(Some(RequestError::DeadlineExceeded))));
+        }
     }
 }
 

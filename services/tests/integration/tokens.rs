@@ -28,7 +28,7 @@ impl Tokens {
     }
 
     /// Runs the command line with the token of a file, or without a token.
-    fn fulcrum(&self, token: Option<&Path>, arguments: &[&str]) -> Output {
+    pub fn fulcrum(&self, token: Option<&Path>, arguments: &[&str]) -> Output {
         let mut command: Command = self.world.command(arguments);
         command.env_remove("FULCRUM_TOKEN").env_remove("FULCRUM_TOKEN_FILE");
         if let Some(path) = token {

@@ -59,9 +59,13 @@ async fn all_processes_start_after_a_power_cut(tokens: &mut Tokens, app: &Path) 
     world.router = None;
     world.etcd.stop();
     world.add_router();
-    (1..=3).for_each(|node| world.restart_node(node));
+    (1..=2).for_each(|node| world.restart_node(node));
     world.wait_for_router();
-    let coordinator = world.coordinator();
+    // No node can check its disk version, so the voters wait for the third one. Other restarts wait only 5.2 s.
+    let early = tokens.fulcrum(Some(app), &["--deadline", "8s", "get", "raft", "k"]);
+    assert!(!early.status.success(), "two unchecked voters have elected a primary");
+    tokens.world.restart_node(3);
+    let coordinator = tokens.world.coordinator();
     coordinator.address();
     for mode in MODES {
         assert_eq!(tokens.ok(app, &["--deadline", "20s", "get", mode, "k"])["value"], "1");

@@ -204,11 +204,12 @@ mod tests {
         outbox.deliver(&answer(1));
         outbox.fill(2, |batch| batch.push_encoded(2, PassthroughKind::Get, &oversized));
         assert!(outbox.unsent_bytes() < 1000);
-        for id in [1, 2] {
-            assert_eq!(
-                ids(poll_fn(|context| outbox.poll_take(context, true)).await),
-                Some(vec![id])
-            );
+        for (id, is_error) in [(1, false), (2, true)] {
+            let batch = poll_fn(|context| outbox.poll_take(context, true)).await.unwrap();
+            let answers: Vec<v1::PipelineAnswer> = batch.items().map(Result::unwrap).collect();
+            assert_eq!((answers.len(), answers[0].id), (1, id));
+            let is_reported = format!("{:?}", answers[0].answer).contains("cannot send the response");
+            assert_eq!(is_reported, is_error, "{answers:?}");
         }
     }
 }

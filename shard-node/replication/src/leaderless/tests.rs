@@ -2,6 +2,7 @@
 
 use super::clock::Clock;
 use super::context::Context;
+use super::contract::{Fault, Visitor};
 use super::core::Core;
 use super::message::Entry;
 use super::object::Object;
@@ -10,7 +11,7 @@ use super::{Input, MemoryStore, Options, RequestId, Start, Store, Table};
 use bytes::Bytes;
 use fulcrum_core_testing::Rng;
 use fulcrum_types::{
-    Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, VersionVector, WriteOp, WriteRequest,
+    Conflicts, DataId, Dot, GroupId, Member, Mono, Mutation, NodeId, Now, Slot, VersionVector, WriteOp, WriteRequest,
 };
 use std::collections::BTreeSet;
 
@@ -215,4 +216,35 @@ fn encodings_survive_a_round_trip_and_damage_causes_no_panic() {
             }
         }
     }
+}
+
+/// A store that has 100,000 deleted records and nothing else. It counts those that it has passed to a visitor.
+struct DeletedRecords(u32);
+
+impl Store for DeletedRecords {
+    fn get(&mut self, _: Table, _: &[u8]) -> Result<Option<Bytes>, Fault> {
+        Ok(None)
+    }
+
+    fn scan(&mut self, _: Table, _: &[u8], _: &[u8], visit: Visitor<'_>) -> Result<(), Fault> {
+        while self.0 < 100_000 && visit(&self.0.to_be_bytes(), None) {
+            self.0 += 1;
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, _: Table, _: &[u8], _: Option<Bytes>) {}
+
+    fn slot_of(&self, _: &[u8]) -> Slot {
+        Slot(0)
+    }
+}
+
+#[test]
+fn a_read_of_objects_stops_among_deleted_records_and_names_the_next_key() {
+    let ((core, _), mut store, effects) = (replica(1, Conflicts::Siblings), DeletedRecords(0), &mut Vec::new());
+    let mut step = core.begin_step(Now::default(), &mut store, effects);
+    let (_, next) = step.records(Table::Objects, (&[], &[]), 10, 1_000).unwrap();
+    assert!(store.0 <= 2_500, "the read has passed {} records", store.0);
+    assert_eq!(next.unwrap(), store.0.to_be_bytes()[..]);
 }

@@ -72,6 +72,18 @@ fn an_older_disk_is_detected_when_the_metadata_store_returns() {
 }
 
 #[test]
+fn the_disk_version_rises_every_500_ms_while_the_node_writes() {
+    let mut bench = Bench::new(options(Mode::Sync, Fsync::Always));
+    bench.handle(0, Event::DiskVersion { recorded: 0 });
+    for index in 1..=20 {
+        bench.effects(100 * index, vec![append(index, 1, index, &[put("a", "1")])]);
+        bench.sync(100 * index);
+    }
+    let is_increment = |output: &&Output| matches!(output, Output::RecordDiskVersion { .. });
+    assert_eq!(bench.out.iter().filter(is_increment).count(), 4);
+}
+
+#[test]
 fn a_replica_on_an_empty_disk_gets_a_new_data_id() {
     let bench = Bench::new(options(Mode::Sync, Fsync::Always));
     assert_eq!(restored(&bench), (DataId(101), vec![], Index(0)));

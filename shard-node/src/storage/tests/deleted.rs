@@ -73,17 +73,22 @@ fn walks_find_every_key_that_is_put_among_deleted_ones() {
     }
 }
 
-#[test]
-fn a_removal_reads_each_record_once_and_few_per_step() {
+/// A store in which live records separate the deleted ones, so that no gap hides them.
+fn mostly_deleted(generation: Generation) -> Store {
     let mut store = in_memory();
-    // The live records separate the deleted ones, so that no gap hides them.
     for number in 0..KEYS {
+        let key = state_key(GROUP, generation, StateKind::Value, &number.to_be_bytes());
         match number % 100 {
-            0 => store.put(Space::State, key(number), "value".into()),
-            _ => store.delete(Space::State, key(number)),
+            0 => store.put(Space::State, key, "value".into()),
+            _ => store.delete(Space::State, key),
         }
     }
-    let (mut cursor, mut steps) = (Default::default(), 1);
+    store
+}
+
+#[test]
+fn a_removal_reads_each_record_once_and_few_per_step() {
+    let (mut store, mut cursor, mut steps) = (mostly_deleted(Generation(0)), Default::default(), 1);
     while !GroupStore::remove(&mut store, GROUP, &mut cursor, 200, Kept::Nothing).unwrap() {
         steps += 1;
         assert!(steps <= KEYS / 200, "the removal reads records again");
@@ -116,4 +121,16 @@ fn steps_count_the_large_values_that_deletes_hide() {
     let mut cursor = Default::default();
     assert!(!GroupStore::remove(&mut store, GROUP, &mut cursor, 1_000, Kept::Nothing).unwrap());
     assert_eq!(walk(&store, 0).0.len(), LARGE as usize - 2);
+}
+
+#[test]
+fn the_sweep_of_an_unused_generation_reads_each_record_once_and_few_per_step() {
+    let (mut store, mut steps) = (mostly_deleted(Generation(1)), 1);
+    let mut group = GroupStore::open(&store, GROUP).unwrap().storage;
+    while group.sweep(&mut store, 200).unwrap() {
+        steps += 1;
+        assert!(steps <= KEYS / 200, "the sweep reads records again");
+    }
+    assert_eq!(steps, KEYS / 200);
+    assert!(!GroupStore::open(&store, GROUP).unwrap().storage.has_leftovers());
 }

@@ -518,6 +518,18 @@ fn two_groups_that_name_each_other_as_the_home_do_not_wait_forever() {
 }
 
 #[test]
+fn the_smallest_page_takes_many_new_outcomes() {
+    let mut run = Move::begin(Bench::new(Limits::default()));
+    run.catch_up();
+    for client in 1..=50 {
+        run.source.write(NOW, retries::plain(client, 1), increment("a", 1));
+    }
+    let pages = run.catch_up().len();
+    assert!(pages <= 3, "{pages} pages");
+    assert_eq!(run.destination.count(StateKind::Outcome), 50);
+}
+
+#[test]
 fn the_copy_skips_new_keys_but_not_overwritten_ones() {
     let mut source = Bench::new(Limits::default());
     source.write(NOW, None, put("a", "old"));

@@ -139,6 +139,16 @@ fn new_clients_are_accepted_forever_and_leave_whatever_times_they_send() {
 }
 
 #[test]
+fn one_retention_period_has_room_for_60_000_clients() {
+    let mut bench = Bench::new(Limits::default());
+    for second in 1..=60 {
+        let keys = (0..1_000).map(|number| plain(second * 1_000 + number, 1));
+        assert!(bench.accepts(second * 1_000, keys), "second {second}");
+    }
+    assert_eq!(bench.clients(), 60_000);
+}
+
+#[test]
 fn one_entry_deletes_a_bounded_number_of_outcomes() {
     let mut bench = Bench::new(short_retention(1_000));
     assert!(bench.accepts(1, (1..=1_000).rev().map(|sequence| plain(7, sequence))));

@@ -24,6 +24,37 @@ fn gets_of_large_objects_beyond_the_limit_are_throttled_until_the_others_are_ans
 }
 
 #[test]
+fn large_results_beyond_32_mib_in_one_iteration_are_throttled_and_small_ones_pass() {
+    let mut world = World::new(options(Mode::Leaderless, Fsync::Always));
+    world.pass(3000);
+    let ops = vec![large("large", 1), put("small", "1")];
+    world.ask(NodeId(1), write(ops)).unwrap();
+    // Gets have a lower limit of their own.
+    let scan = |start: &'static str| {
+        let query = Query::Scan {
+            start: start.into(),
+            end: bytes::Bytes::new(),
+            limit: 1,
+            max_bytes: 1 << 20,
+        };
+        Operation::Read(ReadRequest::new(Level::Eventual, query))
+    };
+    let (now, node) = (at(world.ms), world.nodes.get_mut(&NodeId(1)).unwrap());
+    for id in 1000..=1040 {
+        let start = if id < 1040 { "large" } else { "small" };
+        let (id, request) = (RequestId(id), group_request(scan(start)));
+        node.handle(now, Event::Request { id, request });
+    }
+    world.pass(20);
+    let is_throttled = |id: &u64| matches!(world.replies[id], Err(RequestError::Throttled { .. }));
+    assert_eq!(
+        Vec::from_iter((1000..=1040).filter(is_throttled)),
+        Vec::from_iter(1032..1040)
+    );
+    assert!(world.ask(NodeId(1), scan("large")).is_ok());
+}
+
+#[test]
 fn a_primary_keeps_at_most_32_mib_for_replicas_that_do_not_answer() {
     let mut world = World::new(options(Mode::Raft, Fsync::Always));
     let primary = world.primary();
