@@ -4,6 +4,7 @@ use crate::sim::faults::Fault;
 use crate::sim::plan::{Load, Plan, PlanOptions, Profile, cluster_map, groups};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MS, SEC};
+use crate::sim::without_store::StoreLoss;
 use fulcrum_common::keyspace::KeyspaceOptions;
 use fulcrum_replication::leaderless::Options;
 use fulcrum_types::{Conflicts, GroupId, KeyspaceId, Mode, NodeId};
@@ -69,6 +70,12 @@ pub fn of(seed: u64, choice: PlanOptions) -> Plan {
         safety: rng.range(3, 6) * SEC,
         healing: 30 * SEC,
         leaderless: Some(chosen(&mut rng, keyspace, drawn.profile)),
+        // A single node has no relay.
+        store_loss: if nodes.len() > 1 {
+            drawn.store_loss
+        } else {
+            StoreLoss::None
+        },
         nodes,
         map,
         ..drawn
