@@ -140,7 +140,9 @@ impl World {
         let unsynced = host.disk.unsynced();
         let survivors = self.nemesis.below(unsynced as u64 + 1) as usize;
         host.lose_power(survivors);
-        if self.hostile && survivors < unsynced {
+        // A leaderless replica recovers the writes of a dropped tail, which would hide a missing fsync in every run.
+        let may_tear = self.plan.leaderless.is_none() || self.plan.seed % 2 == 1;
+        if self.hostile && may_tear && survivors < unsynced {
             // The first lost batch is a torn write, which the node cannot tell from damage to an acknowledged batch.
             host.disk.note_dropped_tail(self.now);
         }
