@@ -9,6 +9,11 @@ pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 /// Maximum size of the causal context of a write. A group must accept every context that it returns. The largest one
 /// names 512 actors and 512 unseen siblings for each replica that has added them concurrently.
 pub const MAX_CONTEXT_BYTES: usize = 256 * 1024;
+/// Maximum number of actors in a session's clock of one group. Retirement keeps real clocks far below it.
+pub const MAX_CLOCK_ACTORS: usize = 16 * 1024;
+/// Maximum time that a request waits for the cluster map that its token names. The request holds memory meanwhile, and
+/// a client can name a version that never arrives.
+pub const MAX_MAP_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of weaker levels that a read accepts.
 pub const MAX_ACCEPTABLE_LEVELS: usize = 16;
 /// Maximum number of operations in a batch request.

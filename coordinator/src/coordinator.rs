@@ -288,7 +288,7 @@ impl Coordinator {
     /// Returns the current cluster map. First waits until the map is at least as new as the map version in the session
     /// token.
     async fn map_for(&self, session: &SessionToken, until: Instant) -> Result<Arc<ClusterMap>, RequestError> {
-        self.0.table.catch_up(session.map_version, until).await?;
+        self.0.table.catch_up_briefly(session.map_version, until).await?;
         Ok(self.map())
     }
 

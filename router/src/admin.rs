@@ -20,6 +20,7 @@ pub(crate) use cluster_status::status_response;
 use fulcrum_common::Clock;
 use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::{Caller, Guard, Verb};
+use fulcrum_common::budget::{Account, Charge};
 use fulcrum_common::keyspace::KeyspaceSpec;
 use fulcrum_common::lifecycle::Lifecycle;
 use fulcrum_common::listener::StreamMessages;
@@ -44,6 +45,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long before the client's deadline the router stops waiting for a keyspace drop and responds. The client then
 /// learns why the drop is incomplete, instead of timing out.
 const REPLY_MARGIN: Duration = Duration::from_millis(300);
+
+/// Memory that a call reserves for the reports of the nodes. A larger reservation would wait behind slow reads.
+const REPORT_BYTES: usize = 3 * 1024 * 1024;
 
 /// Approximate rate limit for streaming cluster maps to one client, in bytes per second. A map of 10,000 groups takes 3
 /// MiB, and the failure of one node changes thousands of primaries. Changes in quick succession are therefore sent as
@@ -90,6 +94,12 @@ fn not_removed(name: &str, why: &DropError) -> Status {
          retrying; to remove the data now, run `fulcrum keyspace drop {name} --yes --force`"
     );
     status::error_to_status(&RequestError::Unfinished { reason })
+}
+
+/// Waits for the memory of a call that asks all nodes. The memory budget thus limits the number of such calls.
+async fn reserve_reports() -> Result<Charge, Status> {
+    let reserved = Account::current().reserve_response(REPORT_BYTES).await;
+    reserved.map_err(|error| status::error_to_status(&error))
 }
 
 pub(crate) fn invalid(reason: impl Into<String>) -> Status {
@@ -323,6 +333,7 @@ impl v1::admin_server::Admin for AdminService {
             self.keyspace(&only)?;
         }
         let wanted = |name: &str| caller.sees(name) && (only.is_empty() || only == name);
+        let _reports = reserve_reports().await?;
         let scales = self.scales(wanted).await;
         Ok(Response::new(v1::ListMovesResponse { scales }))
     }
@@ -394,6 +405,7 @@ impl v1::admin_server::Admin for AdminService {
             visible::sees(&caller, &name)?;
             Some(self.keyspace(&name)?.1)
         };
+        let _reports = reserve_reports().await?;
         let view = self.dispatch.table.view();
         let asked = view
             .map
@@ -445,6 +457,7 @@ impl v1::admin_server::Admin for AdminService {
         request: Request<v1::FailoverReportRequest>,
     ) -> Result<Response<v1::FailoverReportResponse>, Status> {
         let caller = visible::looking(&request)?;
+        let _reports = reserve_reports().await?;
         let mut response = self.loss_report(request.into_inner()).await;
         response.certificates.retain(|one| visible::certificate(&caller, one));
         Ok(Response::new(response))

@@ -20,6 +20,7 @@ use fulcrum_common::audit::{Audit, AuditedCall};
 use fulcrum_common::auth::Verb;
 use fulcrum_common::budget::Account;
 use fulcrum_common::entropy::random_u64;
+use fulcrum_common::limits::MAX_CLUSTER_GROUPS;
 use fulcrum_common::metadata::ClusterStore;
 use fulcrum_common::routing::{GroupClient, RoutingTable};
 use fulcrum_common::wire::backup::{cut_from_wire, points_to_wire};
@@ -202,6 +203,12 @@ fn keyspaces_of<'a>(map: &'a ClusterMap, named: &[String]) -> Result<Vec<&'a Key
 /// Decodes the cut that a client sends with its call.
 fn cut_of(wire: Option<v1::Cut>) -> Result<Cut, Status> {
     let wire = wire.ok_or_else(|| malformed(Malformed::missing("cut")))?;
+    // Each group causes a request, even if it does not exist.
+    if wire.groups.len() > MAX_CLUSTER_GROUPS {
+        return Err(invalid(format!(
+            "the cut has more than {MAX_CLUSTER_GROUPS} groups; nothing was done; send the cut that `Begin` returned"
+        )));
+    }
     cut_from_wire(&wire).map_err(malformed)
 }
 

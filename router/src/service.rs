@@ -61,7 +61,7 @@ impl KvService {
     /// Waits until the router's cluster map has at least version `seen`, the newest version that the session has seen.
     /// An older map can lack a keyspace that the session has used.
     pub(crate) async fn catch_up(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
-        self.dispatch.table.catch_up(seen, until).await
+        self.dispatch.table.catch_up_briefly(seen, until).await
     }
 
     /// Runs a unary call: `route` creates the request to a group, and `answer` converts the response.

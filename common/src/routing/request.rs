@@ -4,7 +4,7 @@ use super::backends::{Attempt, Backends, OnSilence, Outcome};
 use super::{AttemptError, Attempts, Next, RequestKind, RoutingTable, RoutingView, has_moved};
 use crate::budget::{Account, Allowance};
 use crate::keyspace::Keyspace;
-use crate::limits::{LARGE_BYTES, MAX_ACCEPTABLE_LEVELS};
+use crate::limits::{LARGE_BYTES, MAX_ACCEPTABLE_LEVELS, MAX_CLOCK_ACTORS};
 use crate::wire::shard::Reply;
 use crate::wire::v1;
 use fulcrum_types::{
@@ -37,11 +37,16 @@ impl ReadConsistency {
     /// Decodes the options of a read in `keyspace`.
     ///
     /// # Errors
-    /// A level is malformed, or there are too many.
+    /// A level is malformed, or there are too many levels or actors.
     pub fn decode(keyspace: &Keyspace, options: Option<v1::ReadOptions>) -> Result<Self, RequestError> {
         let options = options.unwrap_or_default();
         if options.acceptable.len() > MAX_ACCEPTABLE_LEVELS {
             let reason = format!("a read accepts at most {MAX_ACCEPTABLE_LEVELS} weaker levels; shorten `acceptable`");
+            return Err(RequestError::Invalid { reason });
+        }
+        let mut clocks = options.session.iter().flat_map(|token| token.clocks.values());
+        if clocks.any(|clock| clock.dots.len() > MAX_CLOCK_ACTORS) {
+            let reason = format!("a clock of the session has more than {MAX_CLOCK_ACTORS} actors; start a new session");
             return Err(RequestError::Invalid { reason });
         }
         let level = options.consistency.map(TryInto::try_into).transpose()?;

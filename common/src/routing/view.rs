@@ -1,6 +1,7 @@
 //! The routing view: what this process knows about the cluster.
 
 use crate::keyspace::Keyspace;
+use crate::limits::MAX_MAP_WAIT;
 use crate::map::ClusterMap;
 use crate::wire::claims::{Claims, receipt_of};
 use crate::wire::shard::Reply;
@@ -122,6 +123,17 @@ impl RoutingTable {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::catch_up`], for a version that a client names. Waits at most [`MAX_MAP_WAIT`].
+    ///
+    /// # Errors
+    /// The map did not arrive in time.
+    pub async fn catch_up_briefly(&self, seen: MapVersion, until: Instant) -> Result<(), RequestError> {
+        if self.is_current(seen) {
+            return Ok(());
+        }
+        self.catch_up(seen, until.min(Instant::now() + MAX_MAP_WAIT)).await
     }
 
     /// Installs a map, unless it is older than the current one. Removes the primaries of groups that no longer exist.

@@ -18,9 +18,9 @@ fn service() -> KvService {
     }
 }
 
-/// Returns a get that waits forever: its session requires a map version that never arrives. The get has the longest
-/// deadline that can be encoded.
-fn get_that_waits_forever() -> v1::PipelineOp {
+/// Returns a get whose session requires a map version that never arrives. The get has the longest deadline that can be
+/// encoded.
+fn get_with_future_map() -> v1::PipelineOp {
     let session = v1::SessionToken {
         map_version: u64::MAX,
         ..Default::default()
@@ -47,10 +47,31 @@ fn take_in(service: &KvService, outbox: &Arc<Outbox>) {
     service.pipelined(
         &view,
         Instant::now(),
-        get_that_waits_forever(),
+        get_with_future_map(),
         &mut Coalescer::default(),
         outbox,
     );
+}
+
+#[tokio::test]
+async fn a_read_with_an_oversized_session_clock_is_rejected() {
+    use fulcrum_common::limits::MAX_CLOCK_ACTORS;
+    let view = service().dispatch.table.view();
+    let keyspace = view.map.keyspace_by_name("k").unwrap();
+    let decode = |actors| {
+        let dots = vec![v1::Dot::default(); actors];
+        let session = Some(v1::SessionToken {
+            clocks: [(1, v1::VersionVector { dots })].into(),
+            ..Default::default()
+        });
+        let options = v1::ReadOptions {
+            session,
+            ..Default::default()
+        };
+        fulcrum_common::routing::ReadConsistency::decode(keyspace, Some(options))
+    };
+    assert!(decode(MAX_CLOCK_ACTORS).is_ok());
+    assert_eq!(decode(MAX_CLOCK_ACTORS + 1).unwrap_err().code(), "INVALID");
 }
 
 #[test]
@@ -64,18 +85,18 @@ fn close_deadlines_become_equal_and_lose_little_time() {
 #[tokio::test]
 async fn a_stopping_router_rejects_new_operations_as_not_applied() {
     let (service, outbox) = (service(), Arc::new(Outbox::new()));
-    let batch = [get_that_waits_forever()].into_iter().collect();
+    let batch = [get_with_future_map()].into_iter().collect();
     assert_eq!(service.take_in(&Caller::anyone(), batch, &outbox, true), Ok(1));
     let answer = outbox.take().0.remove(0).encoded_answers().next().unwrap().unwrap();
     assert_eq!(status::error_from_wire(*answer.error.unwrap()).code(), "STOPPED");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operation_waits_at_most_a_minute_even_with_a_longer_deadline() {
+async fn an_operation_waits_briefly_for_a_cluster_map_even_with_a_long_deadline() {
     let (service, outbox) = (service(), Arc::new(Outbox::new()));
     take_in(&service, &outbox);
-    let answered = tokio::time::timeout(Duration::from_secs(61), outbox.filled.notified());
-    answered.await.expect("the operation must fail within a minute");
+    let answered = tokio::time::timeout(Duration::from_secs(2), outbox.filled.notified());
+    answered.await.expect("the operation must fail within 2 s");
     assert_eq!(outbox.take().1, 1);
 }
 

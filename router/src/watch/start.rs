@@ -18,6 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Maximum number of `loading` entries in a token. A slot has at most one in the source and one in the destination of a
+/// move. The watch compares each change with every entry.
+const LOADING_MAX: usize = 2 * fulcrum_types::SLOTS as usize;
+
 /// Returns the slots that can contain keys of the selection.
 fn selected_slots(keyspace: &Keyspace, selection: &Selection) -> SlotSet {
     match selection {
@@ -42,6 +46,12 @@ pub(super) fn resumed(
     let invalid = |problem: String| RequestError::Invalid {
         reason: format!("the watch token {problem}; use a token from a watch on the same keyspace and keys"),
     };
+    let loading: usize = token.groups.values().map(|position| position.loading.len()).sum();
+    if loading > LOADING_MAX {
+        return Err(invalid(format!(
+            "has more than {LOADING_MAX} entries in `loading_slots`"
+        )));
+    }
     let selected = selected_slots(keyspace, selection);
     if token
         .slot
@@ -183,6 +193,20 @@ mod tests {
         for other in [Selection::Key("b".into()), Selection::All] {
             assert_eq!(resume(&token, &other).unwrap_err().code(), "INVALID");
         }
+    }
+
+    #[test]
+    fn a_token_can_load_every_slot_from_its_own_key_but_not_without_limit() {
+        let loading = |entries: usize| {
+            let mut token: WatchToken = "w1;0;1=1.5,2=1.6".parse().unwrap();
+            let position = token.groups.get_mut(&GroupId(1)).unwrap();
+            for (key, slot) in (0..entries).zip(SlotSet::ALL.iter().collect::<Vec<_>>().into_iter().cycle()) {
+                position.add_loading(key.to_string().into(), std::iter::once(slot).collect());
+            }
+            resume(&token.to_string(), &Selection::All)
+        };
+        assert!(loading(SlotSet::ALL.len()).is_ok());
+        assert_eq!(loading(LOADING_MAX + 1).unwrap_err().code(), "INVALID");
     }
 
     #[test]
