@@ -234,7 +234,7 @@ pub struct Certificate {
     /// Last log position that the lost and the surviving history have in common. `None` until a replica reports.
     pub common: Option<LogPosition>,
     /// Add this number to the index of `common` or of a lost entry to get its version. 0 unless the group had adopted
-    /// slots. It can be too low if neither the old nor the new primary still has a replica of the group.
+    /// slots. It can be too low in a report without entries, or if no replica of the group answers.
     pub version_base: u64,
     /// The lost entries, if requested.
     pub entries: Vec<LostEntry>,

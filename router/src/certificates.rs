@@ -14,7 +14,9 @@
 //! - A planned transfer of the primary role opens no certificate. A record that reports no loss does not create a
 //!   certificate either.
 
-use fulcrum_common::wire::internal::{CertificatesResponse, EpochNote, GroupMember, epoch_note::Note};
+use fulcrum_common::wire::internal::{
+    CertificatesResponse, EpochNote, GroupMember, ReplicaVersionBases, epoch_note::Note,
+};
 use fulcrum_common::wire::v1::failover_report_response::Certificate;
 use fulcrum_types::{Epoch, LossReports, Member};
 use std::collections::BTreeMap;
@@ -32,6 +34,8 @@ struct GroupReport {
     /// The opened certificates, keyed by the new epoch.
     opened: BTreeMap<Epoch, Certificate>,
     records: Vec<Certificate>,
+    /// The version bases of the most advanced replica. Other replicas can lag or have diverged.
+    versions: ReplicaVersionBases,
 }
 
 impl ReportAssembler {
@@ -39,6 +43,12 @@ impl ReportAssembler {
     pub(crate) fn add(&mut self, answer: CertificatesResponse) {
         for note in answer.notes {
             self.groups.entry(note.group).or_default().note(note);
+        }
+        for replica in answer.version_bases {
+            let known = &mut self.groups.entry(replica.group).or_default().versions;
+            if (replica.last_epoch, replica.applied_index) > (known.last_epoch, known.applied_index) {
+                *known = replica;
+            }
         }
         for part in answer.parts {
             let group = self.groups.entry(part.group).or_default();
@@ -133,6 +143,12 @@ impl GroupReport {
         alone.retain(|record| record.acknowledged_lost + record.never_acknowledged > 0);
         let mut all: Vec<Certificate> = self.opened.into_values().chain(alone).collect();
         all.sort_by_key(|certificate| certificate.new_epoch);
+        // A node without a replica reports the base 0. A replay would then skip every existing key as written since.
+        for certificate in &mut all {
+            let common = certificate.common.unwrap_or_default().index;
+            let applied = self.versions.bases.iter().filter(|(first, _)| **first <= common);
+            certificate.version_base = applied.map(|(_, base)| *base).fold(certificate.version_base, u64::max);
+        }
         all
     }
 
@@ -159,10 +175,7 @@ fn fill(certificate: &mut Certificate, record: Certificate) {
     if !known && record.acknowledged_lost < certificate.acknowledged_lost {
         return;
     }
-    // A node without a replica reports the base 0. The new primary's base applies if it is for the same position.
-    let at_promotion = (record.common == certificate.promotion).then_some(certificate.version_base);
     *certificate = Certificate {
-        version_base: record.version_base.max(at_promotion.unwrap_or(0)),
         old_epoch: certificate.old_epoch,
         new_epoch: certificate.new_epoch,
         promotion: certificate.promotion,
@@ -215,12 +228,12 @@ mod tests {
         for part in parts {
             all.add(CertificatesResponse {
                 parts: vec![part.clone()],
-                notes: Vec::new(),
+                ..CertificatesResponse::default()
             });
         }
         all.add(CertificatesResponse {
-            parts: Vec::new(),
             notes: notes.to_vec(),
+            ..CertificatesResponse::default()
         });
         let line = |c: Certificate| (c.new_epoch, c.extent_known, c.acknowledged_lost);
         all.whole().into_iter().map(line).collect()
@@ -309,6 +322,31 @@ mod tests {
             ..after(5, record(1, 2, true, 1))
         };
         assert_eq!(whole(&[opening(2), intact, backup], &[]), [(2, true, 1)]);
+    }
+
+    #[test]
+    fn the_report_of_a_replaced_holder_gets_the_version_base_of_the_most_advanced_replica() {
+        let replica = |last_epoch, applied_index, bases: &[(u64, u64)]| ReplicaVersionBases {
+            group: 1,
+            last_epoch,
+            applied_index,
+            bases: bases.iter().copied().collect(),
+        };
+        let holder = Certificate {
+            common: Some(LogPosition { epoch: 1, index: 4 }),
+            ..record(1, 2, true, 3)
+        };
+        for parts in [vec![holder.clone()], vec![opening(2), holder]] {
+            let current = replica(2, 8, &[(0, 100), (4, 500), (5, 900)]);
+            let (diverged, empty) = (replica(1, 20, &[(3, 700)]), replica(0, 0, &[]));
+            let mut all = ReportAssembler::default();
+            all.add(CertificatesResponse {
+                parts,
+                notes: Vec::new(),
+                version_bases: vec![diverged, current, empty],
+            });
+            assert_eq!(all.whole()[0].version_base, 500);
+        }
     }
 
     #[test]

@@ -186,6 +186,7 @@ fn assemble<'a>(answers: Vec<CertificatesResponse>, copies: impl Iterator<Item =
         assembler.add(CertificatesResponse {
             parts: missing.cloned().collect(),
             notes: losses.notes.clone(),
+            version_bases: Vec::new(),
         });
         closed.extend(losses.closed.iter().copied());
     }
@@ -247,7 +248,7 @@ mod tests {
         };
         CertificatesResponse {
             parts: vec![part],
-            notes: Vec::new(),
+            ..CertificatesResponse::default()
         }
     }
 

@@ -158,6 +158,16 @@ impl internal::shard_server::Shard for ShardService {
             let parts = certificate_to_wire(node.node, &keyspace, bases, kept, request.with_entries);
             response.parts.extend(parts);
         }
+        let is_wanted = |status: &&GroupStatus| request.with_entries && group.is_none_or(|only| only == status.group);
+        for status in groups.iter().filter(is_wanted) {
+            let rows = bases.entry(status.group).or_default().rows();
+            response.version_bases.push(internal::ReplicaVersionBases {
+                group: status.group.0,
+                last_epoch: status.core.last.epoch.0,
+                applied_index: status.core.applied.0,
+                bases: rows.map(|(first, base)| (first.0, base)).collect(),
+            });
+        }
         Ok(Response::new(response))
     }
 

@@ -27,6 +27,11 @@ impl VersionBases {
         Version(index.0.saturating_add(row.map_or(0, |(_, base)| *base)))
     }
 
+    /// Each base with the first index at which it applies, oldest first.
+    pub fn rows(&self) -> impl Iterator<Item = (Index, u64)> {
+        self.0.iter().copied()
+    }
+
     /// Whether every version equals the index of its entry.
     #[must_use]
     pub fn are_zero(&self) -> bool {
