@@ -148,6 +148,8 @@ pub struct GroupStatus {
     pub needs_forced_start: bool,
     /// The unresponsive voters, if a `raft` or `paxos` group has lost its majority. Otherwise empty.
     pub missing_voters: Vec<NodeId>,
+    /// The members that restarted replicas wait for before they take part in an election.
+    pub waits_for: Vec<NodeId>,
     /// Whether a scale has left the group without slots. The cluster will remove it.
     pub retired: bool,
 }
@@ -542,6 +544,7 @@ fn group(wire: v1::status_response::Group) -> Result<GroupStatus, Error> {
         ready: wire.ready,
         needs_forced_start: wire.needs_forced_start,
         missing_voters: wire.missing_voters.into_iter().map(NodeId).collect(),
+        waits_for: wire.waits_for.into_iter().map(NodeId).collect(),
         retired: wire.retired,
     })
 }

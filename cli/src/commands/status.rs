@@ -266,6 +266,12 @@ fn state(group: &GroupStatus, paint: Paint) -> String {
             "no majority: no answer from {missing}; start them or repair their network"
         ));
     }
+    if !group.ready && !group.waits_for.is_empty() {
+        let awaited = nodes_in_line(&group.waits_for);
+        return paint.red(&format!(
+            "a restarted replica waits for {awaited}; start them or see docs/runbooks/group-without-primary.md"
+        ));
+    }
     if !group.ready && group.mode.is_ordered() {
         return paint.yellow("no serving primary");
     }
@@ -363,6 +369,7 @@ fn group_json(group: &GroupStatus) -> Value {
         "retired": group.retired,
         "needs_forced_start": group.needs_forced_start,
         "missing_voters": group.missing_voters.iter().map(|node| node.0).collect::<Vec<_>>(),
+        "waits_for": group.waits_for.iter().map(|node| node.0).collect::<Vec<_>>(),
         "replicas": group.replicas.iter().map(|replica| json!({
             "node": replica.node.0,
             "role": replica.role.map(Role::name),
@@ -441,6 +448,7 @@ mod tests {
             ready: true,
             needs_forced_start: false,
             missing_voters: Vec::new(),
+            waits_for: Vec::new(),
             retired: false,
         };
         ClusterStatus {
@@ -569,6 +577,16 @@ only 2 zones for 3 replicas: some replicas of a group share a zone
         let shown = render(&status, Paint::plain());
         assert!(shown.contains("no majority: no answer from n2 n3"), "{shown}");
         assert_eq!(as_json(&status)["groups"][0]["missing_voters"], json!([2, 3]));
+    }
+
+    #[test]
+    fn a_group_that_waits_after_a_restart_names_the_awaited_members() {
+        let mut status = sample();
+        let group = &mut status.groups[0];
+        (group.ready, group.primary, group.waits_for) = (false, None, vec![NodeId(3)]);
+        let shown = render(&status, Paint::plain());
+        assert!(shown.contains("a restarted replica waits for n3; start"), "{shown}");
+        assert_eq!(as_json(&status)["groups"][0]["waits_for"], json!([3]));
     }
 
     #[test]

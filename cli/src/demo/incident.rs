@@ -269,6 +269,7 @@ mod tests {
             ready: true,
             needs_forced_start: false,
             missing_voters: Vec::new(),
+            waits_for: Vec::new(),
             retired: false,
         };
         ClusterStatus {

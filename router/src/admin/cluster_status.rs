@@ -4,7 +4,7 @@ use fulcrum_common::Keyspace;
 use fulcrum_common::routing::RoutingView;
 use fulcrum_common::wire::{internal, v1};
 use fulcrum_types::{GroupId, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Merges the reports of all nodes. `only` restricts the groups to one keyspace.
 pub(crate) fn status_response(
@@ -106,6 +106,7 @@ fn group_line(
     // list, so that a replica that is itself partitioned does not make the whole group look unavailable.
     let missing = known.iter().map(|replica| &replica.missing_voters);
     let missing = missing.min_by_key(|missing| missing.len());
+    let waits_for: BTreeSet<u64> = known.iter().flat_map(|replica| &replica.waits_for).copied().collect();
     let options = keyspace.map(|keyspace| &keyspace.options);
     let leaderless = options.filter(|options| !options.mode.is_ordered());
     let peer = |node: NodeId| match leaderless {
@@ -136,6 +137,7 @@ fn group_line(
         ready,
         needs_forced_start: !known.is_empty() && known.iter().all(|replica| replica.needs_forced_start),
         missing_voters: missing.cloned().unwrap_or_default(),
+        waits_for: waits_for.into_iter().collect(),
         retired: view.map.is_retired(id),
         write_quorum: leaderless.map_or(0, |options| options.write_quorum),
         read_quorum: leaderless.map_or(0, |options| options.read_quorum),

@@ -400,6 +400,7 @@ fn replica_to_wire(status: GroupStatus) -> internal::node_status_response::Repli
         data_bytes: status.size.bytes,
         traffic: (status.traffic != Default::default()).then(|| (&status.traffic).into()),
         missing_voters: status.missing_voters.iter().map(|node| node.0).collect(),
+        waits_for: core.waits_for.iter().map(|node| node.0).collect(),
         in_doubt_ms: millis(status.transactions.oldest),
     }
 }

@@ -39,6 +39,7 @@ fn status(mode: Mode) -> ClusterStatus {
         ready: true,
         needs_forced_start: false,
         missing_voters: Vec::new(),
+        waits_for: Vec::new(),
         retired: false,
     };
     ClusterStatus {
