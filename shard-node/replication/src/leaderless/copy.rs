@@ -101,6 +101,7 @@ impl Core {
             limit: PAGE_OBJECTS,
             max_bytes: self.options.page_bytes,
             checksum: None,
+            digest: None,
             is_repair: true,
             wants_marks: !copy.has_marks,
         };
@@ -138,8 +139,14 @@ impl Core {
         };
         let (mut records, next) = step.records(table, range, fetch.limit, max_bytes)?;
         let compares = fetch.checksum.is_some() && !fetch.wants_marks && next.is_none();
-        let is_equal = compares && fetch.checksum == Some(checksum(&records)?);
+        let mut is_equal = compares && fetch.checksum == Some(checksum(&records)?);
         records.retain(|_| !is_equal);
+        if let (Some(digest), [(_, record)]) = (fetch.digest, &mut records[..])
+            && !fetch.wants_marks
+            && decode_stored(record)?.digest() == digest
+        {
+            (*record, is_equal) = (Bytes::new(), true);
+        }
         let entry = |(key, object)| Entry::new(key, object);
         let page = Page {
             id: fetch.id,

@@ -160,6 +160,8 @@ pub(super) struct Fetch {
     pub max_bytes: usize,
     /// The page stays empty if the whole range has this checksum.
     pub checksum: Option<u64>,
+    /// If the page is one object with this digest, its entry has only the key.
+    pub digest: Option<u64>,
     pub is_repair: bool,
     /// Asks for the records of marks instead.
     pub wants_marks: bool,
@@ -176,7 +178,7 @@ pub(super) struct Page {
     pub objects: Objects,
     /// The first key that did not fit.
     pub next: Option<Bytes>,
-    /// The range has the checksum that the request stated.
+    /// The range has the checksum or the digest that the request stated.
     pub is_equal: bool,
 }
 
@@ -382,6 +384,7 @@ fn write_fetch(out: &mut Vec<u8>, tag: u64, fetch: &Fetch) {
     out.count(fetch.limit);
     out.count(fetch.max_bytes);
     out.optional(fetch.checksum, Encode::fixed);
+    out.optional(fetch.digest, Encode::fixed);
     out.flag(fetch.is_repair);
     out.flag(fetch.wants_marks);
 }
@@ -394,6 +397,7 @@ fn read_fetch(from: &mut Decoder<'_>) -> Option<Fetch> {
         limit: from.count()?,
         max_bytes: from.count()?,
         checksum: from.optional(Decoder::fixed)?,
+        digest: from.optional(Decoder::fixed)?,
         is_repair: from.flag()?,
         wants_marks: from.flag()?,
     })

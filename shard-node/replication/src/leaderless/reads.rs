@@ -500,6 +500,7 @@ impl Core {
                 limit: *limit as usize + read.skips,
                 max_bytes: *max_bytes as usize,
                 checksum: None,
+                digest: digest_of_large_first(step, (start, end), *max_bytes as usize)?,
                 is_repair: false,
                 wants_marks: false,
             }),
@@ -588,7 +589,11 @@ impl Core {
         let Some(Query::Scan { start, end, .. }) = read.map(|read| &read.request.query) else {
             return Ok(());
         };
-        let (entries, next) = Self::with_absent_keys(step, (start, end), page)?;
+        let (mut entries, next) = Self::with_absent_keys(step, (start, end), page)?;
+        if let (true, [equal]) = (page.is_equal, &page.objects.entries[..]) {
+            // Its empty object would count as deleted.
+            entries.retain(|entry| entry.key != equal.key);
+        }
         if !self.counts_for_reads(from, page.responder) || !self.repair_by_read(step, from, header, page, &entries)? {
             return Ok(());
         }
@@ -624,6 +629,18 @@ fn load_all(step: &mut Step<'_>, keys: &[Bytes]) -> Result<Option<Vec<(Bytes, Ob
         objects.push((key.clone(), object));
     }
     Ok(Some(objects))
+}
+
+/// The digest of the first object of a range, if it fills a page alone. Peers would otherwise send up to 15 MiB for each
+/// attempt of a scan, and delay their other responses until they count as silent.
+fn digest_of_large_first(step: &mut Step<'_>, range: (&[u8], &[u8]), max_bytes: usize) -> Result<Option<u64>, Fault> {
+    let (records, _) = step.records(Table::Objects, range, 1, max_bytes)?;
+    match records.first() {
+        Some((_, record)) if record.len() > max_bytes.max(KEPT_DRAFT_BYTES) => {
+            Ok(Some(decode_stored(record)?.digest()))
+        }
+        _ => Ok(None),
+    }
 }
 
 fn too_large() -> RequestError {

@@ -22,6 +22,8 @@ use std::time::Duration;
 const REPORTS_AHEAD: usize = 3;
 /// A page of a repair names at most one dot per this many bytes of `page_bytes`.
 const BYTES_PER_DOT: usize = 32;
+/// A replica merges a page above this size even if it has stopped waiting for that page.
+const LARGE_PAGE_BYTES: usize = 64 * 1024;
 
 impl Core {
     pub(super) fn round_interval(&self) -> Duration {
@@ -283,7 +285,11 @@ impl Core {
             .take_if(|transfer| transfer.is_answered_by(from, id))
             .is_none()
         {
-            return Ok(());
+            // A large page can miss the timeout in every attempt.
+            return match objects.entries.iter().map(Entry::size).sum::<usize>() > LARGE_PAGE_BYTES {
+                true => self.on_store(step, from, header, None, objects),
+                false => Ok(()),
+            };
         }
         let mut has_progress = false;
         if let Some(sender) = self.sender(header, objects) {

@@ -68,6 +68,7 @@ impl Core {
                 limit: PAGE_OBJECTS,
                 max_bytes: 2 * page_bytes,
                 checksum: Some(checksum(&records)?),
+                digest: None,
                 is_repair: false,
                 wants_marks: false,
             };

@@ -1,6 +1,7 @@
 //! Tests of the leaderless core: scenarios for single guarantees, and a seeded simulation with faults.
 
 mod attempts;
+mod large;
 mod ledger;
 mod scenarios;
 mod script;

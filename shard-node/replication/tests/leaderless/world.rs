@@ -64,6 +64,8 @@ pub struct World {
     pub disorder: u64,
     /// Whether the world keeps a copy of each disk. Without one, nodes cannot crash.
     pub keeps_disks: bool,
+    /// Messages above 1 MiB take this much longer.
+    pub large_delay_ms: u64,
     pub replies: BTreeMap<RequestId, Outcome>,
     pub messages: u64,
     pub sent_bytes: u64,
@@ -94,6 +96,7 @@ impl World {
             cuts: BTreeSet::new(),
             disorder: 0,
             keeps_disks: true,
+            large_delay_ms: 0,
             replies: BTreeMap::new(),
             messages: 0,
             sent_bytes: 0,
@@ -290,6 +293,7 @@ impl World {
         for _ in 0..=u8::from(self.rng.chance(self.disorder)) {
             let is_late = self.rng.chance(self.disorder);
             let delay = self.rng.below(if is_late { 3000 } else { 1 + 3 * self.disorder });
+            let delay = delay + u64::from(message.0.len() > 1 << 20) * self.large_delay_ms;
             self.schedule(1 + delay, Event::Message(from, to, message.clone()));
         }
     }
