@@ -1,7 +1,7 @@
 //! The node's port: connection limits, encryption, and all gRPC services.
 
 use crate::service::{KvService, ServiceContext, ShardService};
-use crate::transport::PeerService;
+use crate::transport::{MAX_PEER_MESSAGE_BYTES, PeerService};
 use fulcrum_common::auth::{AuthenticationCheck, Guard};
 use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::listener::{self, ConnectionLimits, ConnectionsConfig, DeadlineLayer, Health, MemoryLayer};
@@ -50,7 +50,7 @@ pub(crate) async fn serve(
     .max_decoding_message_size(MAX_MESSAGE_BYTES);
     let metadata = context.metadata.clone();
     let shard = ShardServer::new(ShardService { context }).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let peers = PeerServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let peers = PeerServer::new(peers).max_decoding_message_size(MAX_PEER_MESSAGE_BYTES);
     let (health, health_service) = Health::serving(SERVICES).await;
     let server = config.server(WINDOW_BYTES);
     let mut services = Routes::new(AuthenticationCheck::for_clients(&guard, kv))

@@ -1,10 +1,9 @@
 //! The task that keeps a link to one peer open.
 
-use super::LocalPeer;
 use super::queue::{Batches, Outgoing};
+use super::{LocalPeer, MAX_PEER_MESSAGE_BYTES};
 use fulcrum_common::ClusterMap;
 use fulcrum_common::auth::Internal;
-use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::tls::Dialer;
 use fulcrum_common::wire::internal::PeerBatch;
 use fulcrum_common::wire::internal::peer_batch::Hello;
@@ -127,7 +126,7 @@ async fn stream(channel: Channel, shows: Internal, hello: PeerBatch, queue: &Arc
         queue: queue.clone(),
         introduction: Some(hello),
     };
-    let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = PeerClient::with_interceptor(channel, shows).max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
     match client.link(batches).await {
         Ok(closed) => StreamEnd {
             reason: closed.into_inner().reason,

@@ -38,6 +38,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+/// Maximum size of a message to a peer. A leaderless object travels in one message, with the copies that retries have
+/// made. Each of up to 8 replicas can add 15 MiB to it during a restore, before it sees the writes of the others.
+pub(crate) const MAX_PEER_MESSAGE_BYTES: usize = 128 * 1024 * 1024;
+
 /// How this node identifies itself to its peers.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalPeer {

@@ -4,8 +4,8 @@
 //! oldest therefore keeps a slow link useful. While the peer is disconnected, the queue keeps only the last 64
 //! messages, because older ones would be outdated after a reconnect.
 
+use super::MAX_PEER_MESSAGE_BYTES;
 use bytes::Bytes;
-use fulcrum_common::limits::MAX_MESSAGE_BYTES;
 use fulcrum_common::wire::internal::{PeerBatch, PeerMessage};
 use futures::Stream;
 use prost::Message;
@@ -76,7 +76,7 @@ impl Outgoing {
     pub(crate) fn push(&self, message: PeerMessage) {
         let mut state = self.state();
         // Such a message would break the link that all groups share, and again with each retransmission.
-        if message.encoded_len() + MESSAGE_BYTES > MAX_MESSAGE_BYTES {
+        if message.encoded_len() + MESSAGE_BYTES > MAX_PEER_MESSAGE_BYTES {
             state.dropped += 1;
             if !std::mem::replace(&mut state.has_met_oversized, true) {
                 let (group, bytes) = (message.group, message.body.len());
@@ -235,9 +235,17 @@ mod tests {
     #[test]
     fn a_message_that_would_break_the_link_is_dropped() {
         let queue = Outgoing::new(usize::MAX);
-        queue.push(message(1, MAX_MESSAGE_BYTES));
+        queue.push(message(1, MAX_PEER_MESSAGE_BYTES));
         queue.push(message(2, 10));
         assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 1));
+    }
+
+    #[test]
+    fn the_restored_siblings_of_all_replicas_fit_into_a_message() {
+        let queue = Outgoing::new(1 << 20);
+        let writers = fulcrum_common::keyspace::MAX_REPLICATION_FACTOR as usize + 1;
+        queue.push(message(1, writers * (15 << 20)));
+        assert_eq!((queue.depth().messages, queue.depth().dropped), (1, 0));
     }
 
     #[test]

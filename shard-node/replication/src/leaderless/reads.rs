@@ -631,7 +631,7 @@ fn load_all(step: &mut Step<'_>, keys: &[Bytes]) -> Result<Option<Vec<(Bytes, Ob
     Ok(Some(objects))
 }
 
-/// The digest of the first object of a range, if it fills a page alone. Peers would otherwise send up to 15 MiB for each
+/// The digest of the first object of a range, if it fills a page alone. Peers would otherwise send all of it for each
 /// attempt of a scan, and delay their other responses until they count as silent.
 fn digest_of_large_first(step: &mut Step<'_>, range: (&[u8], &[u8]), max_bytes: usize) -> Result<Option<u64>, Fault> {
     let (records, _) = step.records(Table::Objects, range, 1, max_bytes)?;

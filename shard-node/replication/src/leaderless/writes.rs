@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The siblings of a key may have this size after each replica has added concurrent ones. It keeps an object within one
 /// message.
 const MERGED_BYTES: usize = 12 * 1024 * 1024;
-/// Maximum number and size of the siblings that a restore writes. Every merged object that fits a message is smaller.
+/// Maximum number and size of the siblings that a restore writes. Every object that fits a response is smaller.
 const RESTORED_MAX: (usize, usize) = (64 * MAX_SIBLINGS, 15 * 1024 * 1024);
 
 /// Write requests that are stored locally and wait for their quorum.
