@@ -268,7 +268,9 @@ impl Core {
         let content = match mutation.value() {
             Some(value) => {
                 let new_count = object.distinct_values().count() + 1;
-                let new_bytes = object.value_bytes() + value.len();
+                // The copies of retries must not fill the room for the other siblings of a backup.
+                let distinct = object.distinct_values().filter_map(Version::value);
+                let new_bytes = distinct.map(|other| other.bytes.len()).sum::<usize>() + value.len();
                 let writers = 1 + self.others.len() + self.state.departed.len();
                 let max_bytes = MERGED_BYTES / writers.max(self.options.replication_factor).max(3);
                 let (max_count, max_bytes) = match change.op.is_restore() {

@@ -78,6 +78,25 @@ fn attempts_at_several_replicas_are_one_sibling() {
 }
 
 #[test]
+fn copies_of_retries_do_not_count_against_the_limit_of_a_restore() {
+    let mut world = group(Conflicts::Siblings, ONE);
+    world.keeps_disks = false;
+    let restore = |sequence: u8| {
+        let put = WriteOp::new("k", Mutation::put(vec![sequence; 1 << 20]));
+        let context = WriteOp::restore_context(fulcrum_types::Version(0));
+        request(sequence.into(), vec![put.with_context(context)])
+    };
+    world.isolate(C);
+    for sequence in 1..=8 {
+        world.attempt(A, &restore(sequence));
+        world.attempt(C, &restore(sequence));
+    }
+    world.settle();
+    world.attempt(A, &restore(9));
+    assert_eq!(world.shown(A).len(), 9);
+}
+
+#[test]
 fn late_attempt_at_a_replica_that_missed_the_overwrites_never_shows() {
     for (conflicts, quorums) in KEEPING_VALUES
         .into_iter()
