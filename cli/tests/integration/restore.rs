@@ -97,7 +97,7 @@ async fn a_fast_clock_of_the_command_drops_no_value_and_raises_no_version() {
     };
     let backup = folder.path().join("backup").display().to_string();
     run("keyspace create a --groups 1");
-    run("put a k v --ttl 1h --deadline 30s");
+    run("put a k v --ttl 1h");
     run(&format!("backup create {backup}"));
     run(&format!("backup restore {backup} --as a=b"));
     let (saved, restored) = (run("get a k -o json"), run("get b k -o json"));
