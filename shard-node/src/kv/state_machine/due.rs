@@ -54,15 +54,15 @@ impl StateMachine {
     fn handle_due(&mut self, store: &mut Store, moment: Moment, entry: DueEntry) -> Result<(), StorageError> {
         let (key, now) = (entry.own, moment.time);
         let found = self.read_summary(store, &key)?;
+        let is_served = self.serves_keys([&key].into_iter());
         match found.expired(now) {
-            Some(_) if !self.serves_keys([&key].into_iter()) => {
-                if self.is_moving(&key) {
-                    let delay = (now.0 - found.due_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
-                    let until = ReplicatedTime(now.0.saturating_add(delay));
-                    self.schedule(store, until.0, &key);
-                    self.note_postponed(store, until);
-                }
+            Some(_) if !is_served && self.is_moving(&key) => {
+                let delay = (now.0 - found.due_ms).clamp(POSTPONE_MS.0, POSTPONE_MS.1);
+                let until = ReplicatedTime(now.0.saturating_add(delay));
+                self.schedule(store, until.0, &key);
+                self.note_postponed(store, until);
             }
+            Some(_) if !is_served => {}
             // When an expired value is removed, its tombstone keeps the value's version. A reader therefore sees an
             // absent key with that version both before and after the removal.
             Some(version) => {
