@@ -1,8 +1,8 @@
 //! Chooses the rate of flooding keyspaces from the latency of the others.
 //!
-//! The rate falls after a response that took more than 1.8 times its keyspace's usual time, and rises after a faster one.
-//! It settles where about 70 % of the responses are fast enough. The rate therefore follows the machine, and a flood
-//! that harms no other keyspace soon runs at full speed.
+//! The rate falls after a response that took more than 1.8 times its keyspace's usual time, and rises after a faster
+//! one. It settles where about 70 % of the responses are fast enough. The rate therefore follows the machine, and a
+//! flood that harms no other keyspace soon runs at full speed.
 
 use fulcrum_types::Mono;
 use std::collections::VecDeque;

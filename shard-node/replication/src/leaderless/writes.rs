@@ -267,10 +267,11 @@ impl Core {
         }
         let content = match mutation.value() {
             Some(value) => {
-                let new_count = object.distinct_values().count() + 1;
-                // The copies of retries must not fill the room for the other siblings of a backup.
-                let distinct = object.distinct_values().filter_map(Version::value);
-                let new_bytes = distinct.map(|other| other.bytes.len()).sum::<usize>() + value.len();
+                // The limits count the copies of a retried write once.
+                let others = object.distinct_values().filter_map(Version::value);
+                let (new_count, new_bytes) = others.fold((1, value.len()), |(count, bytes), other| {
+                    (count + 1, bytes + other.bytes.len())
+                });
                 let writers = 1 + self.others.len() + self.state.departed.len();
                 let max_bytes = MERGED_BYTES / writers.max(self.options.replication_factor).max(3);
                 let (max_count, max_bytes) = match change.op.is_restore() {

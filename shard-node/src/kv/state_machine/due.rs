@@ -70,9 +70,7 @@ impl StateMachine {
                 self.bury(store, &key, &found, version, now);
                 self.annotation.expired.push((key, version));
             }
-            None if found.version.is_some() && found.length.is_none() && found.due_ms <= now.0 => {
-                self.delete_record(store, &key, &found);
-            }
+            None if found.is_due_tombstone(now) => self.delete_record(store, &key, &found),
             None => {}
         }
         Ok(())

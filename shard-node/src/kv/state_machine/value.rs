@@ -124,6 +124,11 @@ impl From<ValueRecord> for Summary {
 }
 
 impl Summary {
+    /// Whether the record is a tombstone that the group no longer needs at `now`.
+    pub(super) fn is_due_tombstone(&self, now: ReplicatedTime) -> bool {
+        self.version.is_some() && self.length.is_none() && self.due_ms <= now.0
+    }
+
     /// Decodes a record of the kind `Value`.
     pub(super) fn decode(stored: Bytes) -> Result<Self, StorageError> {
         let large = |decoder: &mut Decoder| {
