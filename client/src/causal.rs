@@ -10,9 +10,10 @@ use crate::error::Error;
 use crate::keyspace::Keyspace;
 use crate::retry::FinalError;
 use bytes::Bytes;
+use fulcrum_common::KeyspaceOptions;
 use fulcrum_common::wire::v1;
 use fulcrum_common::wire::v1::pipeline_op::Op;
-use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOutcome};
+use fulcrum_types::{Feature, Level, Mode, Receipt, RequestError, WriteOp, WriteOutcome};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,9 +47,11 @@ impl KnownKeyspaces {
 /// The last context of recently used keys of one keyspace. Forgetting a context only costs a read.
 #[derive(Default)]
 pub(crate) struct KnownContexts {
-    /// Set when the client has learned `is_leaderless`.
+    /// Set when the client has learned the next two fields.
     has_mode: OnceCell<()>,
     is_leaderless: AtomicBool,
+    /// The opposite of [`KeyspaceOptions::recognises_late_attempts`].
+    misses_late_attempts: AtomicBool,
     generations: Mutex<Generations>,
 }
 
@@ -82,12 +85,23 @@ impl KnownContexts {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
+    /// Like [`KeyspaceOptions::may_repeat`], by what the client knows. The client never repeats a write without an
+    /// idempotency key, so it omits the key of all other writes.
+    pub(crate) fn may_repeat(&self, op: &WriteOp) -> bool {
+        match op.is_increment() {
+            true => !self.is_leaderless(),
+            false => !self.misses_late_attempts.load(Ordering::Relaxed) || op.is_restore(),
+        }
+    }
+
     pub(crate) fn observe_mode(&self, mode: Mode) {
         if self.is_leaderless() == mode.is_ordered() {
             self.is_leaderless.store(!mode.is_ordered(), Ordering::Relaxed);
+            // A receipt lacks the options of a leaderless keyspace, so assume the worst ones.
+            self.misses_late_attempts.store(!mode.is_ordered(), Ordering::Relaxed);
             *self.generations() = Generations::default();
         }
-        if !self.has_mode.initialized() {
+        if mode.is_ordered() && !self.has_mode.initialized() {
             // This fails only if another task sets the cell.
             let _ = self.has_mode.set(());
         }
@@ -180,20 +194,23 @@ impl Keyspace {
 
     async fn learn_mode(&self, until: Instant) -> Result<(), FinalError> {
         let inner = &self.client.inner;
-        let is_leaderless = match inner.smart.as_ref().and_then(|smart| smart.mode_of(&self.name)) {
-            Some(mode) => !mode.is_ordered(),
+        let options = match inner.smart.as_ref().and_then(|smart| smart.options_of(&self.name)) {
+            Some(options) => Some(options),
             None => {
                 let name = self.name.clone();
                 let found = inner.call(v1::GetKeyspaceRequest { name }, until).await?;
                 found
                     .options
-                    .is_some_and(|options| options.mode() == v1::Mode::Leaderless)
+                    .and_then(|options| KeyspaceOptions::try_from(options).ok())
             }
         };
-        self.options
-            .contexts
-            .is_leaderless
-            .store(is_leaderless, Ordering::Relaxed);
+        if let Some(options) = options {
+            let known = &self.options.contexts;
+            known.is_leaderless.store(!options.mode.is_ordered(), Ordering::Relaxed);
+            known
+                .misses_late_attempts
+                .store(!options.recognises_late_attempts(), Ordering::Relaxed);
+        }
         Ok(())
     }
 }

@@ -5,8 +5,8 @@
 //! idempotency key.
 //!
 //! Once an attempt of a write may have been applied, the outcome stays unknown despite later errors. Only a successful
-//! response or an abort of the transaction settles the outcome. An increment that may reach a leaderless group ends at
-//! that point, because the group would apply a retry again.
+//! response or an abort of the transaction settles the outcome. A write that a leaderless group could apply twice
+//! ends with the first lost response.
 
 use crate::rpc::Unary;
 use fulcrum_common::routing::AttemptError;

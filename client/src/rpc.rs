@@ -161,12 +161,18 @@ unary!(kv.put(PutRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Pu
     streamed: keys(Op::Put) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
+    },
+    fn is_repeatable(&self) -> bool {
+        self.idempotency.is_some()
     }
 );
 unary!(kv.delete(DeleteRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Delete";
     streamed: keys(Op::Delete) -> (KeyAnswer::Write) unless needs_own_call,
     fn one_key(&self) -> Option<OneKey<'_>> {
         Some(OneKey::write(&self.keyspace, &self.key, self.session.as_ref()))
+    },
+    fn is_repeatable(&self) -> bool {
+        self.idempotency.is_some()
     }
 );
 unary!(kv.increment(IncrementRequest) -> WriteResponse, write: true; span: "fulcrum.v1.Kv/Increment";

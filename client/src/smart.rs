@@ -118,9 +118,9 @@ impl SmartRouting {
         })
     }
 
-    /// The mode of a keyspace, according to the client's cluster map.
-    pub(crate) fn mode_of(&self, keyspace: &str) -> Option<fulcrum_types::Mode> {
-        Some(self.table.view().map.keyspace_by_name(keyspace)?.options.mode)
+    /// The options of a keyspace, according to the client's cluster map.
+    pub(crate) fn options_of(&self, keyspace: &str) -> Option<fulcrum_common::KeyspaceOptions> {
+        Some(self.table.view().map.keyspace_by_name(keyspace)?.options.clone())
     }
 
     fn attempts(&self, route: &Route) -> Attempts {

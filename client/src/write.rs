@@ -165,12 +165,12 @@ impl<'a> Write<'a> {
             return Err(Error::Config { reason });
         }
         let known = self.options.contexts.take(&self.op.key);
-        if !self.op.is_increment() && (self.has_context || has_condition) {
+        if has_condition {
             return Ok(Guess::None);
         }
         let is_leaderless = self.keyspace.is_leaderless(until).await?;
         Ok(match known {
-            _ if self.op.is_increment() => Guess::None,
+            _ if self.op.is_increment() || self.has_context => Guess::None,
             Some(context) => {
                 self.op.context = context;
                 Guess::KnownContext
@@ -182,7 +182,8 @@ impl<'a> Write<'a> {
 
     fn request(&self, idempotency: v1::IdempotencyKey) -> Op {
         let (keyspace, key) = (self.keyspace.name.clone(), self.op.key.clone());
-        let (idempotency, session) = (Some(idempotency), self.options.token());
+        let idempotency = self.options.contexts.may_repeat(&self.op).then_some(idempotency);
+        let session = self.options.token();
         let (condition, context) = (condition_to_wire(self.op.condition.clone()), self.op.context.clone());
         let write_quorum = self.options.write_quorum;
         let (value, ttl_ms, expires_at_ms) = match &self.op.mutation {
@@ -204,8 +205,7 @@ impl<'a> Write<'a> {
                     keyspace,
                     key,
                     by,
-                    // A leaderless group cannot recognise a retry. The client never repeats a write without a key.
-                    idempotency: idempotency.filter(|_| !self.options.contexts.is_leaderless()),
+                    idempotency,
                     session,
                     write_quorum,
                 });
@@ -307,11 +307,8 @@ impl<'a> BatchWrite<'a> {
 
     async fn send(self) -> Result<BatchWriteResult, Error> {
         let until = self.keyspace.client.inner.until(self.options.deadline);
-        let depends_on_mode = self.ops.iter().any(|op| op.is_increment() || self.needs_context(op));
-        if !depends_on_mode {
-            return self.send_ops(&self.ops, until).await;
-        }
-        if self.keyspace.is_leaderless(until).await? {
+        let is_leaderless = self.keyspace.is_leaderless(until).await?;
+        if is_leaderless && self.ops.iter().any(|op| self.needs_context(op)) {
             return self.send_with_contexts(until).await;
         }
         let written = self.send_ops(&self.ops, until).await?;
@@ -382,7 +379,7 @@ impl<'a> BatchWrite<'a> {
         let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
         keys.iter().for_each(|key| drop(self.options.contexts.take(key)));
         let first = keys.first().cloned().unwrap_or_default();
-        let is_repeatable = !self.options.contexts.is_leaderless() || !ops.iter().any(WriteOp::is_increment);
+        let is_repeatable = ops.iter().all(|op| self.options.contexts.may_repeat(op));
         let send = |idempotency| {
             let request = v1::BatchWriteRequest {
                 keyspace: self.keyspace.name.clone(),

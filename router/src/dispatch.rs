@@ -251,16 +251,17 @@ impl RoutedRequest {
         true
     }
 
-    /// Rejects a request that the mode of its group cannot serve. Forbids retries of increments in a `leaderless`
-    /// group, which would apply them again.
+    /// Rejects a request that the mode of its group cannot serve. Forbids retries that a `leaderless` group could
+    /// apply again.
     fn adapt_to_mode(&mut self) -> Result<(), RequestError> {
         self.keyspace.check_operation(&self.operation)?;
-        if !self.keyspace.is_leaderless() || !self.operation.has_increment() {
+        let options = &self.keyspace.options;
+        if options.mode.is_ordered() || self.operation.write_ops().all(|op| options.may_repeat(op)) {
             return Ok(());
         }
         self.kind = RequestKind::Write { idempotent: false };
         match self.in_doubt {
-            // The slot's earlier owner may have applied the increment. The client is told that the outcome is unknown.
+            // The slot's earlier owner may have applied the write. The client is told that the outcome is unknown.
             true => Err(RequestError::SlotMoving),
             false => Ok(()),
         }

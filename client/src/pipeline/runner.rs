@@ -431,7 +431,11 @@ mod tests {
         let (routers, _full) = mpsc::channel(1);
         let until = Instant::now() + Duration::from_millis(20);
         let queued = |reply| {
-            let op = Op::Put(v1::PutRequest::default());
+            let idempotency = Some(v1::IdempotencyKey::default());
+            let op = Op::Put(v1::PutRequest {
+                idempotency,
+                ..Default::default()
+            });
             Box::new(QueuedRequest::new(op, until, reply, Span::none()))
         };
         retry_elsewhere(&routers, queued(oneshot::channel().0));

@@ -46,6 +46,26 @@ impl KeyspaceOptions {
         }
     }
 
+    /// Whether a group recognises every late attempt of a put or delete that it has acknowledged.
+    ///
+    /// Without siblings, an attempt replaces whatever its replica holds. The replica therefore first asks a write
+    /// quorum for an earlier attempt. That finds the attempt only if any two write quorums overlap.
+    #[must_use]
+    pub fn recognises_late_attempts(&self) -> bool {
+        self.mode.is_ordered()
+            || self.conflicts == Conflicts::Siblings
+            || 2 * self.write_quorum > self.replication_factor
+    }
+
+    /// Whether a write with an idempotency key may be sent again after an attempt that may have been applied.
+    #[must_use]
+    pub fn may_repeat(&self, op: &WriteOp) -> bool {
+        match op.is_increment() {
+            true => self.mode.is_ordered(),
+            false => self.recognises_late_attempts() || op.is_restore(),
+        }
+    }
+
     /// Checks the quorum of a request. 0 means `least`.
     fn check_quorum(&self, field: &str, quorum: u32, least: u32) -> Result<(), RequestError> {
         let most = self.replication_factor;

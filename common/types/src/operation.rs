@@ -432,16 +432,13 @@ impl Operation {
         }
     }
 
-    /// Whether the operation adds to a counter. A `leaderless` group applies a repeated increment again.
-    #[must_use]
-    pub fn has_increment(&self) -> bool {
-        let Operation::Write(requests) = self else {
-            return false;
+    /// The puts, deletes and increments of a write. Other operations have none.
+    pub fn write_ops(&self) -> impl Iterator<Item = &WriteOp> {
+        let requests = match self {
+            Operation::Write(requests) => &requests[..],
+            _ => &[],
         };
-        requests
-            .iter()
-            .flat_map(|request| &request.ops)
-            .any(WriteOp::is_increment)
+        requests.iter().flat_map(|request| &request.ops)
     }
 }
 

@@ -284,3 +284,37 @@ fn an_increment_in_a_leaderless_group_is_never_sent_after_an_attempt_that_may_ha
     }
     assert_eq!(ended_at_once(&dispatch, increment(&leaderless, true)).code(), "UNKNOWN");
 }
+
+#[test]
+fn a_put_without_siblings_is_repeated_only_if_write_quorums_overlap() {
+    use fulcrum_types::Conflicts::{LastWriterWins, Siblings};
+    let (_, ordered) = dispatch(9);
+    let later = Instant::now() + Duration::from_secs(60);
+    for (conflicts, write_quorum, idempotent) in [
+        (Siblings, 1, true),
+        (LastWriterWins, 2, true),
+        (LastWriterWins, 1, false),
+    ] {
+        let options = KeyspaceOptions {
+            conflicts,
+            write_quorum,
+            replication_factor: 3,
+            ..KeyspaceOptions::of(Mode::Leaderless, 1)
+        };
+        let keyspace = Arc::new(Keyspace {
+            options,
+            ..(*ordered).clone()
+        });
+        let (group, operation) = (
+            keyspace.group_of(b"k"),
+            write(vec![WriteOp::new("k", Mutation::Delete)]),
+        );
+        let mut request = requests::write(keyspace, group, operation, later);
+        assert_eq!(request.adapt_to_mode(), Ok(()));
+        assert_eq!(
+            request.kind,
+            RequestKind::Write { idempotent },
+            "{conflicts}, W = {write_quorum}"
+        );
+    }
+}

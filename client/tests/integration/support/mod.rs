@@ -80,6 +80,8 @@ pub struct ServerState {
     pub opened: u64,
     /// Whether the server acts like a leaderless group: it returns contexts, and applies a repeated increment again.
     pub is_leaderless: bool,
+    /// Replaces the default options of the keyspace.
+    pub options: Option<KeyspaceOptions>,
     /// Contexts of all puts that passed the check of the mode.
     pub contexts: Vec<bytes::Bytes>,
     /// Sum of all applied increments.
@@ -222,8 +224,12 @@ impl FakeServer {
     }
 
     fn write(&self, request: &v1::PutRequest, apply: bool) -> v1::WriteResponse {
-        let key = request.idempotency.expect("every write carries an idempotency key");
         let mut state = self.state.lock().unwrap();
+        assert!(
+            request.idempotency.is_some() || state.is_leaderless,
+            "an ordered write lacks its idempotency key"
+        );
+        let key = request.idempotency.unwrap_or_default();
         state.writes.push(key);
         let index = match state.applied.get(&(key.client, key.sequence)) {
             Some(index) => *index,
@@ -482,7 +488,8 @@ macro_rules! not_needed {
             })*
 
             async fn get_keyspace(&self, _: Request<v1::GetKeyspaceRequest>) -> Result<Response<v1::Keyspace>, Status> {
-                let options = Some((&KeyspaceOptions::of(self.mode(), 1)).into());
+                let options = self.with(|state| state.options.clone());
+                let options = Some((&options.unwrap_or_else(|| KeyspaceOptions::of(self.mode(), 1))).into());
                 Ok(Response::new(v1::Keyspace { options, ..Default::default() }))
             }
 

@@ -163,7 +163,7 @@ impl World {
         };
         let mut call = Call::new(client, group, wish, quorum);
         if writes && client.is_multiple_of(2) {
-            let idempotent = !call.has_increment();
+            let idempotent = !call.has_increment() && self.keyspace().recognises_late_attempts();
             let mut attempts = Attempts::new(group, RequestKind::Write { idempotent }, 0);
             if let Next::Send(node) = attempts.next(&self.view_of(client)) {
                 call.route = Some((attempts, node));
